@@ -58,9 +58,9 @@ def main(names: list[str]) -> int:
     os.environ.pop("STURDIS_TARGET", None)
     if names[:1] == ["live"] and any(name.startswith("-") for name in names):
         return 0 if live.run(*names[1:]) else 1
-    known = {**BENCHES, **PARTS}
-    kept = [known[name]() for name in names or BENCHES]
-    return 0 if all(kept) else 1
+    benchmarks = {**BENCHES, **PARTS}
+    results = [benchmarks[name]() for name in names or BENCHES]
+    return 0 if all(results) else 1
 
 
 if __name__ == "__main__":

@@ -44,6 +44,6 @@ def parted(path: Path) -> None:
         ValueError: It is not whole.
     """
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text:
-        found = regions.part(cast("regions.Text", text), units.KNOWN)
-    if found.gaps:
-        raise ValueError(found.gaps[0])
+        result = regions.part(cast("regions.Text", text), units.KNOWN)
+    if result.gaps:
+        raise ValueError(result.gaps[0])

@@ -61,11 +61,11 @@ def run(*megabytes: int) -> bool:
         print("archive: no server on this machine")
         return True
     print(f"archive: a server that is archived over the same one alone, {PAIRS} times;")
-    kept = [cpu(server)]
+    results = [cpu(server)]
     for size in megabytes or MEGABYTES:
         print(f"archive: {RESTORES} restores of {size} MB, half of it after the snapshot")
-        kept.append(restores(server, size))
-    return all(kept)
+        results.append(restores(server, size))
+    return all(results)
 
 
 def cpu(server: str) -> bool:
@@ -84,10 +84,10 @@ def cpu(server: str) -> bool:
         pairs = [[next(cost) for cost in costs] for _ in range(1 + PAIRS)]
     ratios = [with_archive / without for with_archive, without in pairs[1:]]
     upper = 1 / lower_bound([1 / ratio for ratio in ratios])
-    shown = (
+    label = (
         f"CPU time of the server for a job: mean {100 * geometric_mean(ratios):.0f} %, upper bound"
     )
-    return at_most(shown, 100 * upper, MOST_CPU, "%")
+    return at_most(label, 100 * upper, MOST_CPU, "%")
 
 
 @contextlib.contextmanager
@@ -96,8 +96,8 @@ def archiving(server: Bare, store: str) -> Iterator[int]:
     command = [*STURDIS, "archive", "run", str(server.address), store]
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
         try:
-            with Link(server.address) as link:
-                wait_until(lambda: stored(link) is not None, "the archiver follows")
+            with Link(server.address) as conn:
+                wait_until(lambda: stored(conn) is not None, "the archiver follows")
             # The server lists an archiver before it forks: writes would end up in the snapshot.
             wait_until(lambda: has_snapshot(store), "the snapshot is stored", seconds=600)
             yield process.pid
@@ -110,9 +110,9 @@ def has_snapshot(store: str) -> bool:
     return any(chain.snapshots for chain in segments.chains(open_store(store)))
 
 
-def stored(link: Link) -> int | None:
+def stored(conn: Link) -> int | None:
     """Return the replication offset of the backup, or None if no backup is running yet."""
-    info = client.info(link, "replication")
+    info = client.info(conn, "replication")
     return archive.stored_offset(info) if isinstance(info, dict) else None
 
 
@@ -130,8 +130,8 @@ def cost_of_jobs(load: Callable[[int], Done], server: Bare) -> Iterator[float]:
 
 def used(server: Bare) -> float:
     """Return the server's CPU time in seconds, excluding child processes."""
-    with Link(server.address) as link:
-        info = replies.parse(replies.text(link.call("INFO", "cpu")))
+    with Link(server.address) as conn:
+        info = replies.parse(replies.text(conn.call("INFO", "cpu")))
     return float(info["used_cpu_user"]) + float(info["used_cpu_sys"])
 
 
@@ -159,18 +159,18 @@ def restores(server: str, megabytes: int) -> bool:
     with tempfile.TemporaryDirectory() as folder:
         store = Path(folder, "archive").as_uri()
         burst = make_archive(server, store, megabytes)
-        trials = [trial(server, store, Path(folder, str(one))) for one in range(RESTORES)]
+        trials = [trial(server, store, Path(folder, str(index))) for index in range(RESTORES)]
         log = measured([*STURDIS, "archive", "log", "--job", "7", store])
 
     def percent(ratio: Callable[[Trial], float]) -> float:
-        return 100 * geometric_mean([ratio(one) for one in trials])
+        return 100 * geometric_mean([ratio(result) for result in trials])
 
-    wall = percent(lambda one: one.to_folder.wall / one.loading.wall)
-    ours = percent(lambda one: one.to_server.cpu / one.loading.cpu)
-    theirs = percent(lambda one: one.target_cpu / one.loading.cpu)
-    peak = max(cost.megabytes for one in trials for cost in (one.to_folder, one.to_server))
+    wall = percent(lambda result: result.to_folder.wall / result.loading.wall)
+    ours = percent(lambda result: result.to_server.cpu / result.loading.cpu)
+    theirs = percent(lambda result: result.target_cpu / result.loading.cpu)
+    peak = max(cost.megabytes for result in trials for cost in (result.to_folder, result.to_server))
     into = f"CPU of a restore into a server (which itself takes {theirs:.0f} %), over that load"
-    size = max((one for one in MEGABYTES if one <= megabytes), default=min(MEGABYTES))
+    size = max((tier for tier in MEGABYTES if tier <= megabytes), default=min(MEGABYTES))
     return all([
         at_most("time of a restore into a folder, over the load alone", wall, MOST_TIME[size], "%"),
         at_most(into, ours, MOST_RESTORE_CPU[size], "%"),
@@ -182,14 +182,14 @@ def restores(server: str, megabytes: int) -> bool:
 
 def make_archive(server: str, store: str, megabytes: int) -> float:
     """Archive a server while it is filled; return the archiver's peak memory in megabytes."""
-    with bare.serving(server, ROOMY) as live, Link(live.address) as link:
-        link.call("CONFIG", "SET", "client-output-buffer-limit", "replica 0 0 0")
-        fill(link, "before", megabytes // 2)
+    with bare.serving(server, ROOMY) as live, Link(live.address) as conn:
+        conn.call("CONFIG", "SET", "client-output-buffer-limit", "replica 0 0 0")
+        fill(conn, "before", megabytes // 2)
         with archiving(live, store) as pid:
-            fill(link, "after", megabytes // 2)
-            info = replies.parse(replies.text(link.call("INFO", "replication")))
+            fill(conn, "after", megabytes // 2)
+            info = replies.parse(replies.text(conn.call("INFO", "replication")))
             end = replies.number(info, "master_repl_offset")
-            wait_until(lambda: (stored(link) or 0) >= end, "all is archived")
+            wait_until(lambda: (stored(conn) or 0) >= end, "all is archived")
             return peak_megabytes(pid)
 
 
@@ -233,17 +233,17 @@ def timed(work: Callable[[], None]) -> Cost:
 def peak_megabytes(pid: int) -> float:
     """Return the peak resident memory of a process, or 0 if it is unavailable."""
     with contextlib.suppress(OSError):
-        if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()):
-            return int(found[1]) * 1024 / 1e6
+        if match := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()):
+            return int(match[1]) * 1024 / 1e6
     return 0.0
 
 
-def fill(link: Link, prefix: str, megabytes: int) -> None:
+def fill(conn: Link, prefix: str, megabytes: int) -> None:
     """Write job-like hashes whose data compresses by about half."""
     data = [os.urandom(JOB_BYTES // 2).hex() for _ in range(AT_ONCE)]
     for start in range(0, megabytes * 1_000_000 // JOB_BYTES, AT_ONCE):
         jobs = enumerate(data, start)
-        link.call_all([("HSET", f"bull:{prefix}:{job}", "data", one) for job, one in jobs])
+        conn.call_all([("HSET", f"bull:{prefix}:{job}", "data", payload) for job, payload in jobs])
 
 
 def load(server: str, folder: Path) -> Cost:

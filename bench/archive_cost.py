@@ -68,23 +68,23 @@ def run() -> bool:
     if server is None:
         print("archive: no server on this machine")
         return True
-    kept = [exports(server, jobs) for jobs in JOBS]
-    return all([*kept, searches(server), listings(server), archive_requests.run()])
+    results = [exports(server, jobs) for jobs in JOBS]
+    return all([*results, searches(server), listings(server), archive_requests.run()])
 
 
-def counted(link: Link) -> int:
+def counted(conn: Link) -> int:
     """Return the commands that a server has processed."""
-    info = replies.parse(replies.text(link.call("INFO", "stats")))
+    info = replies.parse(replies.text(conn.call("INFO", "stats")))
     return replies.number(info, "total_commands_processed")
 
 
-def add(link: Link, queue: str, jobs: int) -> None:
+def add(conn: Link, queue: str, jobs: int) -> None:
     """Write waiting jobs with their events, as BullMQ does; the tests use the real one."""
     base = f"bull:{queue}"
-    last = replies.count(link.call("INCRBY", f"{base}:id", jobs))
-    link.call("HSET", f"{base}:meta", "opts.maxLenEvents", 10_000)
+    last = replies.count(conn.call("INCRBY", f"{base}:id", jobs))
+    conn.call("HSET", f"{base}:meta", "opts.maxLenEvents", 10_000)
     for job in range(last - jobs + 1, last + 1):
-        link.call_all([
+        conn.call_all([
             ("HSET", f"{base}:{job}", "name", "job", "data", "{}", "opts", "{}", "timestamp", 1),
             ("LPUSH", f"{base}:wait", job),
             ("XADD", f"{base}:events", "*", "event", "added", "jobId", job),
@@ -96,27 +96,27 @@ def exports(server: str, jobs: int) -> bool:
     with (
         tempfile.TemporaryDirectory() as folder,
         bare.serving(server) as live,
-        Link(live.address) as link,
+        Link(live.address) as conn,
         closing(Baseline(3_600_000)) as baseline,
     ):
         store, reached = open_store(folder), at_address(str(live.address))
 
         def export(changed: int) -> int:
             for number in range(QUEUES if changed else 0):
-                add(link, f"q{number}", changed // QUEUES)
-            before = counted(link)
+                add(conn, f"q{number}", changed // QUEUES)
+            before = counted(conn)
             taking.take(reached, store, 60_000, baseline=baseline)
-            return counted(link) - before - 1
+            return counted(conn) - before - 1
 
         full, idle = export(jobs), export(0)
         few, many = map(export, CHANGED)
     print(f"archive: exports of {jobs:,} jobs in {QUEUES} queues; a full one: {full:,} commands")
-    each = (many - few) / (CHANGED[1] - CHANGED[0])
+    per_job = (many - few) / (CHANGED[1] - CHANGED[0])
     changed = f"for each changed job ({few:,} for {CHANGED[0]:,}, {many:,} for {CHANGED[1]:,})"
     unchanged = f"commands for each queue if no job has changed ({idle} in all)"
     return all([
         at_most(unchanged, idle / QUEUES, MOST_FOR_A_QUEUE, ""),
-        at_most(f"commands {changed}", each, MOST_FOR_A_CHANGED_JOB, ""),
+        at_most(f"commands {changed}", per_job, MOST_FOR_A_CHANGED_JOB, ""),
     ])  # fmt: skip
 
 
@@ -124,15 +124,15 @@ def exports(server: str, jobs: int) -> bool:
 def history(server: str, jobs: int) -> Iterator[str]:
     """Yield a backup that contains a bulk deletion followed by about `jobs` jobs."""
     with tempfile.TemporaryDirectory() as store, bare.serving(server) as live:
-        with archive.archiving(live, store), Link(live.address) as link:
-            add(link, "mails", 171)
-            link.call("DEL", "bull:mails:wait")
+        with archive.archiving(live, store), Link(live.address) as conn:
+            add(conn, "mails", 171)
+            conn.call("DEL", "bull:mails:wait")
             with bullmq((live.port,), 0.1) as load:
                 while jobs > 0:
                     jobs -= load(live.port).jobs
-            info = replies.parse(replies.text(link.call("INFO", "replication")))
+            info = replies.parse(replies.text(conn.call("INFO", "replication")))
             end = replies.number(info, "master_repl_offset")
-            wait_until(lambda: (archive.stored(link) or 0) >= end, "all is archived")
+            wait_until(lambda: (archive.stored(conn) or 0) >= end, "all is archived")
             wait_until(lambda: bool(accident_index.names(open_store(store))), "there is an index")
         yield store
 
@@ -149,16 +149,16 @@ def searches(server: str) -> bool:
                 ["archive", "log", "--accidents", store],
                 ["restore", store, "--to", "before:del", "--dry-run", "--server", server],
             )
-            for found, command in zip(costs.values(), commands, strict=True):
-                found.append(
+            for cpu_times, command in zip(costs.values(), commands, strict=True):
+                cpu_times.append(
                     min(archive.measured([*STURDIS, *command]).cpu for _ in range(SEARCHES))
                 )
     print(f"archive: finding an accident after {HISTORY:,} jobs, and after ten times as many")
-    kept = [
+    results = [
         at_most(f"CPU of {name} ({long:.2f} s / {short:.2f} s)", long / short, MOST_SEARCH, "x")
         for name, (short, long) in costs.items()
     ]
-    return all(kept)
+    return all(results)
 
 
 def listings(server: str) -> bool:
@@ -175,21 +175,28 @@ def listings(server: str) -> bool:
                 while not any(size > OBJECTS for size in store.listings[seen:]):
                     Event().wait(bare.RESOLUTION)
                 times.append((time.monotonic(), sum(store.listings)))
-            with Link(live.address) as link, folder_listings() as in_round:
-                add(link, "mails", 1)
+            with Link(live.address) as conn, folder_listings() as in_round:
+                add(conn, "mails", 1)
                 outcome = maintain(Round(folder, live.address, Policy(MONTH_SECONDS, None, server)))
     if not outcome.renewed:
         print(f"archive: the round of maintenance made no snapshot: {outcome.notices}")
         return False
-    (began, first), (ended, last) = times[0], times[-1]
+    (started_at, first), (ended_at, last) = times[0], times[-1]
     # Only the pauses are sped up, so the time of the listings themselves must not count.
-    seconds = min(SPEED * (ended - began), LISTINGS * OBJECTS * integrity.SECONDS_FOR_AN_OBJECT)
+    seconds = min(
+        SPEED * (ended_at - started_at), LISTINGS * OBJECTS * integrity.SECONDS_FOR_AN_OBJECT
+    )
     routine = ENTRY_BYTES * (last - first) / seconds * MONTH_SECONDS / 1e9
-    rounds, whole = MONTH_STREAM_BYTES / REPLAY_BYTES, sum(size > OBJECTS for size in in_round)
+    rounds, full_listings = (
+        MONTH_STREAM_BYTES / REPLAY_BYTES,
+        sum(size > OBJECTS for size in in_round),
+    )
     # The other listings cover restore test results, and each round adds one result.
-    entries = whole * MONTH_OBJECTS + (len(in_round) - whole) * rounds
+    entries = full_listings * MONTH_OBJECTS + (len(in_round) - full_listings) * rounds
     by_rounds = ENTRY_BYTES * entries * rounds / 1e9
-    print(f"archive: a month of 10 jobs a second, with {rounds:.0f} rounds of {whole} listings")
+    print(
+        f"archive: a month of 10 jobs a second, with {rounds:.0f} rounds of {full_listings} listings"
+    )
     name = f"listings that it downloads ({routine:.1f} GB routine, {by_rounds:.1f} GB in rounds)"
     return at_most(name, routine + by_rounds, MOST_LISTED_GB, "GB")
 

@@ -25,17 +25,17 @@ def main(other: Path) -> None:
         compare(AT_A_SERVER, other)
         return
     compare(ALONE, other)
-    again = (sys.executable, "-m", "bench.beside", str(other))
-    up = (*sturdis(HERE), "up", "--ephemeral", "--server", "embedded", "--", *again)
+    rerun_command = (sys.executable, "-m", "bench.beside", str(other))
+    up = (*sturdis(HERE), "up", "--ephemeral", "--server", "embedded", "--", *rerun_command)
     subprocess.run(up, stderr=subprocess.DEVNULL, check=True)
 
 
-def compare(verbs: Sequence[Sequence[str]], other: Path) -> None:
+def compare(commands: Sequence[Sequence[str]], other: Path) -> None:
     """Run each command alternately in both checkouts and print the median times."""
-    for verb in verbs:
-        pairs = [(_ms(HERE, verb), _ms(other, verb)) for _ in range(PAIRS)]
+    for args in commands:
+        pairs = [(_ms(HERE, args), _ms(other, args)) for _ in range(PAIRS)]
         here, there = (statistics.median(column) for column in zip(*pairs, strict=True))
-        print(f"{' '.join(verb):<50}{here:6.0f} ms here{there:8.0f} ms there", flush=True)
+        print(f"{' '.join(args):<50}{here:6.0f} ms here{there:8.0f} ms there", flush=True)
 
 
 def _ms(checkout: Path, verb: Sequence[str]) -> float:

@@ -29,35 +29,37 @@ GROWTH = 1.2
 """The maximum cost per job in the large queue, relative to the small queue."""
 
 
-def fill(link: queues.Measured, size: int) -> None:
+def fill(conn: queues.Measured, size: int) -> None:
     """Write a damaged queue."""
     key, half = queues.QUEUE.key, size // 2
-    link.call("FLUSHALL", "SYNC")
+    conn.call("FLUSHALL", "SYNC")
     for state, start in (("completed", 0), ("wait", half)):
         for first in range(start + 1, start + half + 1, queues.FILLED_AT_ONCE):
             last = min(start + half, first + queues.FILLED_AT_ONCE - 1)
-            link.call("EVAL", queues.FILL, 0, key(""), state, first, last)
-    link.call("SET", key("id"), size)
-    link.call("ZREM", key("completed"), *range(100, half + 1, 100))
-    link.call("DEL", *(key(str(job)) for job in range(half + 100, size + 1, 100)))
+            conn.call("EVAL", queues.FILL, 0, key(""), state, first, last)
+    conn.call("SET", key("id"), size)
+    conn.call("ZREM", key("completed"), *range(100, half + 1, 100))
+    conn.call("DEL", *(key(str(job)) for job in range(half + 100, size + 1, 100)))
 
 
 def measure(server: Server, folder: Path, size: int) -> tuple[bool, float, float]:
     """Return whether no step is too long, the CPU time of a check in ms, and its memory in MB."""
-    with contextlib.closing(queues.Measured(server)) as link:
-        fill(link, size)
-        link.steps, before = [], time.process_time()
-        with check.checking(link, measure=True) as checked:
-            cost = 1000 * (time.process_time() - before) + sum(link.steps)
-            kept = queues.longest_step(f"check of {size:,}", link)
-            link.steps = []
+    with contextlib.closing(queues.Measured(server)) as conn:
+        fill(conn, size)
+        conn.steps, before = [], time.process_time()
+        with check.checking(conn, measure=True) as checked:
+            cost = 1000 * (time.process_time() - before) + sum(conn.steps)
+            passed = queues.longest_step(f"check of {size:,}", conn)
+            conn.steps = []
             plan = repair_plan.plan(checked.report.problems, repair_plan.Choices())
             with Export(folder / f"repair-{size}") as export:
-                assert sum(one.fixed for one in repair(checked, plan, export)) == size // 100
-            kept &= queues.longest_step(f"repair of {size:,}", link)
+                assert (
+                    sum(outcome.fixed for outcome in repair(checked, plan, export)) == size // 100
+                )
+            passed &= queues.longest_step(f"repair of {size:,}", conn)
         command = (Path(sys.executable).with_name("sturdis"), "queues", "check")
-        _ms, memory = client_cost(server, *command, f"--target={link.address}")
-    return kept, cost, memory
+        _ms, memory = client_cost(server, *command, f"--target={conn.address}")
+    return passed, cost, memory
 
 
 def run(sizes: Sequence[int] = queues.SIZES) -> bool:
@@ -65,19 +67,19 @@ def run(sizes: Sequence[int] = queues.SIZES) -> bool:
     with _server() as (server, folder):
         small, large = (measure(server, folder, size) for size in sizes)
     name = f"check: CPU, {sizes[1]:,} over {sizes[0]:,} jobs ({large[1]:,.0f} / {small[1]:,.0f} ms)"
-    kept = at_most(name, large[1] / small[1], GROWTH * sizes[1] / sizes[0], "x")
+    passed = at_most(name, large[1] / small[1], GROWTH * sizes[1] / sizes[0], "x")
     name = f"check: peak memory, large over small ({large[2]:.0f} MB / {small[2]:.0f} MB)"
-    return at_most(name, large[2] / small[2], 1.5, "x") and kept and small[0] and large[0]
+    return at_most(name, large[2] / small[2], 1.5, "x") and passed and small[0] and large[0]
 
 
 def alarms(runs: int, packages: Sequence[str]) -> bool:
     """Check healthy queues `runs` times, and return True if there are no false alarms."""
     packages = (*healthy.PACKAGES, *packages)
-    with _server() as (server, folder), contextlib.closing(queues.Measured(server)) as link:
-        found = healthy.false_alarms(link, runs, folder, packages)
-    for problem in found:
+    with _server() as (server, folder), contextlib.closing(queues.Measured(server)) as conn:
+        problems = healthy.false_alarms(conn, runs, folder, packages)
+    for problem in problems:
         print(problem.summary, problem.examples, problem.evidence)
-    return at_most(f"false alarms in {runs} runs on {', '.join(packages)}", len(found), 0, "")
+    return at_most(f"false alarms in {runs} runs on {', '.join(packages)}", len(problems), 0, "")
 
 
 @contextlib.contextmanager

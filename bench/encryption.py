@@ -42,13 +42,13 @@ def run(megabytes: int = MEGABYTES) -> bool:
         return True
     print(f"encryption: {PAIRS} pairs with {megabytes} MB, half of it after the snapshot")
     rounds = [pair(server, megabytes) for _ in range(PAIRS)]
-    kept = []
+    results = []
     for what, pairs in zip(("the archiver", "a restore"), zip(*rounds, strict=True), strict=True):
         cpu = 100 * geometric_mean([keyed.cpu / plain.cpu for plain, keyed in pairs])
-        more = max(keyed.megabytes - plain.megabytes for plain, keyed in pairs)
-        kept.append(at_most(f"CPU time of {what}, over that without a key", cpu, MOST_CPU, "%"))
-        kept.append(at_most(f"more peak memory of {what}", more, MOST_MORE_MEMORY, "MB"))
-    return all(kept)
+        extra_mb = max(keyed.megabytes - plain.megabytes for plain, keyed in pairs)
+        results.append(at_most(f"CPU time of {what}, over that without a key", cpu, MOST_CPU, "%"))
+        results.append(at_most(f"more peak memory of {what}", extra_mb, MOST_MORE_MEMORY, "MB"))
+    return all(results)
 
 
 def pair(server: str, megabytes: int) -> tuple[list[Cost], list[Cost]]:
@@ -58,17 +58,19 @@ def pair(server: str, megabytes: int) -> tuple[list[Cost], list[Cost]]:
         stores = [[f"{folder}/plain"], [f"{folder}/encrypted", *key.option]]
         with (
             bare.serving(server, ROOMY) as live,
-            Link(live.address) as link,
+            Link(live.address) as conn,
             contextlib.ExitStack() as stack,
         ):
-            link.call("CONFIG", "SET", "client-output-buffer-limit", "replica 0 0 0")
-            fill(link, "before", megabytes // 2)
+            conn.call("CONFIG", "SET", "client-output-buffer-limit", "replica 0 0 0")
+            fill(conn, "before", megabytes // 2)
             archivers = [stack.enter_context(archiver(live, store)) for store in stores]
-            fill(link, "after", megabytes // 2)
-            wait_until(lambda: is_stored(link), "both have stored all", seconds=600)
+            fill(conn, "after", megabytes // 2)
+            wait_until(lambda: is_stored(conn), "both have stored all", seconds=600)
             archiving = [cost_so_far(pid) for pid in archivers]
         restore = [*STURDIS, "restore", "--server", server, "--yes", "--into"]
-        return archiving, [measured([*restore, f"{one[0]}-back", *one]) for one in stores]
+        return archiving, [
+            measured([*restore, f"{store_args[0]}-back", *store_args]) for store_args in stores
+        ]
 
 
 @contextlib.contextmanager
@@ -84,10 +86,10 @@ def archiver(live: Bare, store: Sequence[str]) -> Iterator[int]:
             process.terminate()
 
 
-def is_stored(link: Link) -> bool:
+def is_stored(conn: Link) -> bool:
     """Return whether both archivers have acknowledged every write."""
-    info = replies.parse(replies.text(link.call("INFO", "replication")))
-    offsets = [replies.number(one, "offset") for one in replies.archivers(info)]
+    info = replies.parse(replies.text(conn.call("INFO", "replication")))
+    offsets = [replies.number(replica, "offset") for replica in replies.archivers(info)]
     return offsets == 2 * [replies.number(info, "master_repl_offset")]
 
 

@@ -45,8 +45,8 @@ def lower_bound(ratios: Sequence[float]) -> float:
     A bootstrap over the pairs: 10,000 resamples with a fixed seed, of which 2.5 % lie below.
     """
     logs = [math.log(ratio) for ratio in ratios]
-    draw = random.Random(1)  # noqa: S311  no secret
-    means = sorted(statistics.fmean(draw.choices(logs, k=len(logs))) for _ in range(RESAMPLES))
+    rng = random.Random(1)  # noqa: S311  no secret
+    means = sorted(statistics.fmean(rng.choices(logs, k=len(logs))) for _ in range(RESAMPLES))
     return math.exp(means[RESAMPLES * 25 // 1000])
 
 

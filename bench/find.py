@@ -65,44 +65,44 @@ def baseline_ms(server: Server) -> float:
     """Return the server's processor time for a pipeline that reads a thousand small jobs."""
     reads: list[Command] = [("HGETALL", f"bull:base:{job + 1}") for job in range(FILLED_AT_ONCE)]
     times = []
-    with contextlib.closing(Measured(server)) as link:
-        link.call("EVAL", FILL, 0, "bull:base:", 1, FILLED_AT_ONCE, FILLED_AT_ONCE + 1)
+    with contextlib.closing(Measured(server)) as conn:
+        conn.call("EVAL", FILL, 0, "bull:base:", 1, FILLED_AT_ONCE, FILLED_AT_ONCE + 1)
         for _ in range(PAIRS):
-            link.heaviest = 0.0
-            link.call_all(reads)
-            times.append(link.heaviest)
+            conn.heaviest = 0.0
+            conn.call_all(reads)
+            times.append(conn.heaviest)
     return statistics.median(times)
 
 
 def search(server: Server, queue: str, jobs: int, every: int) -> bool:
     """Fill and search a queue, and return whether the cost is within the limit."""
-    with Link(Address(LOOPBACK, server.port), reply_seconds=None) as link:
+    with Link(Address(LOOPBACK, server.port), reply_seconds=None) as conn:
         for first in range(1, jobs + 1, FILLED_AT_ONCE):
             last = min(jobs, first + FILLED_AT_ONCE - 1)
-            link.call("EVAL", FILL, 0, f"bull:{queue}:", first, last, every)
-    with contextlib.closing(Measured(server)) as link:
-        began = time.process_time()
-        wanted = Search(["failed"], condition("data.customer == 7"))
-        found = list(find(link, named(queue), wanted, lambda _searched: None))
-        seconds = time.process_time() - began
-    assert [one.job.id for one in found] == [b"7"]
+            conn.call("EVAL", FILL, 0, f"bull:{queue}:", first, last, every)
+    with contextlib.closing(Measured(server)) as conn:
+        started_at = time.process_time()
+        query = Search(["failed"], condition("data.customer == 7"))
+        matches = list(find(conn, named(queue), query, lambda _searched: None))
+        seconds = time.process_time() - started_at
+    assert [match.job.id for match in matches] == [b"7"]
     print(f"{jobs:,} jobs searched with {seconds:.1f} s of the processor")
-    pair = (baseline_ms(server), link.heaviest)
+    pair = (baseline_ms(server), conn.heaviest)
     return times_baseline("the server's CPU for the heaviest step over the baseline", [pair], RATIO)
 
 
 def run(*servers: str) -> bool:
     """Run the benchmark and return whether it passed."""
-    kept = True
+    passed = True
     for path in servers or tuple(filter(None, [binaries.find_embedded()])):
         print(f"find on {binaries.inspect(path)}")
         with (
             tempfile.TemporaryDirectory() as folder,
             start_server(Path(folder), server=path) as server,
         ):
-            kept &= search(server, "small", 1_000_000, every=10_000_000)
-            kept &= search(server, "large", 1_000, every=10)
-    return kept
+            passed &= search(server, "small", 1_000_000, every=10_000_000)
+            passed &= search(server, "large", 1_000, every=10)
+    return passed
 
 
 if __name__ == "__main__":

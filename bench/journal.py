@@ -55,40 +55,40 @@ def run(*rows: str) -> bool:
     if not has_bullmq():
         print("did not run: BullMQ under Node is not there")
         return True
-    kept = [ROWS[row]() for row in rows or ROWS]
-    return all(kept)
+    results = [ROWS[row]() for row in rows or ROWS]
+    return all(results)
 
 
 def accidents() -> bool:
     """Trigger each kind of data loss, run the suggested restore, and check every job."""
-    kept = []
+    results = []
     for rate in (SLOW, FAST):
         print(f"journal: {rate:,} jobs a second; the time before the accident of the oldest job")
-        with traffic.site() as site:
-            site.open_queues()
-            site.start_archiver()
+        with traffic.site() as backup_env:
+            backup_env.open_queues()
+            backup_env.start_archiver()
             ledger = Ledger()
-            kept += [accident(site, ledger, kind, rate) for kind in traffic.ACCIDENTS]
-    return all(kept)
+            results += [accident(backup_env, ledger, kind, rate) for kind in traffic.ACCIDENTS]
+    return all(results)
 
 
-def accident(site: Site, ledger: Ledger, kind: str, rate: int) -> bool:
-    site.app("produce", rate, traffic.MIX)
+def accident(backup_env: Site, ledger: Ledger, kind: str, rate: int) -> bool:
+    backup_env.app("produce", rate, traffic.MIX)
     clock.sleep(1)
-    site.save()
+    backup_env.save()
     clock.sleep(2.5)
-    caused = site.cause(kind)
+    caused = backup_env.cause(kind)
     clock.sleep(0.5)
-    site.app("produce", SLOW, traffic.MIX)
-    restored = sum(result["jobs"] for result in site.restore())
-    site.app("stop")
-    lost, repeated = ledger.account(site.app("settle"), caused)
-    kept = []
+    backup_env.app("produce", SLOW, traffic.MIX)
+    restored = sum(result["jobs"] for result in backup_env.restore())
+    backup_env.app("stop")
+    lost, repeated = ledger.account(backup_env.app("settle"), caused)
+    results = []
     for outcome, jobs in (("lost", lost), ("run again", repeated)):
         oldest = max((job.seconds_from(caused) for job in jobs), default=0)
         name = f"{kind}, {restored:,} jobs restored: {len(jobs):,} {outcome}"
-        kept.append(at_most(name, 1000 * oldest, MOST_MS, "ms"))
-    return all(kept)
+        results.append(at_most(name, 1000 * oldest, MOST_MS, "ms"))
+    return all(results)
 
 
 class CountingProxy(TcpProxy):
@@ -109,17 +109,17 @@ class CountingProxy(TcpProxy):
 def commands() -> bool:
     """Estimate the backup's commands per job by comparing two job rates."""
     print(f"journal: commands of the archiver at {SLOW} and at {FAST:,} jobs a second")
-    kept = []
-    with traffic.site() as site, CountingProxy(site.server.port) as proxy:
-        site.open_queues()
-        site.start_archiver(url=f"redis://{LOOPBACK}:{proxy.port}")
+    results = []
+    with traffic.site() as backup_env, CountingProxy(backup_env.server.port) as proxy:
+        backup_env.open_queues()
+        backup_env.start_archiver(url=f"redis://{LOOPBACK}:{proxy.port}")
 
         def count(queue: str, rate: int) -> tuple[int, int]:
             before = proxy.commands()
-            site.app("produce", rate, [queue])
+            backup_env.app("produce", rate, [queue])
             clock.sleep(COUNTED_SECONDS)
-            site.app("stop")
-            jobs = len(site.app("settle")["added"])
+            backup_env.app("stop")
+            jobs = len(backup_env.app("settle")["added"])
             return jobs, proxy.commands() - before
 
         for queue, workload in (WORKLOADS | {"flows": "jobs in flows of three"}).items():
@@ -130,9 +130,9 @@ def commands() -> bool:
             for_a_job = (many - few) / (many_jobs - few_jobs)
             constant = (few - for_a_job * few_jobs) / COUNTED_SECONDS
             name = f"for 100 {workload}, besides {constant:.0f} a second"
-            kept.append(at_most(name, 100 * for_a_job, 100 * limit, ""))
-        site.kill_archiver()
-    return all(kept)
+            results.append(at_most(name, 100 * for_a_job, 100 * limit, ""))
+        backup_env.kill_archiver()
+    return all(results)
 
 
 class DistantProxy(TcpProxy):
@@ -148,39 +148,43 @@ class DistantProxy(TcpProxy):
 def distance() -> bool:
     """Measure the age of the oldest job lost when a high-latency server is flushed."""
     print(f"journal: {SLOW} jobs a second, {1000 * ROUND_TRIP_SECONDS:.0f} ms from the server")
-    kept = []
+    results = []
     for queues in DISTANT_QUEUES:
         oldest = max(oldest_lost_at_a_distance(queues, seconds) for seconds in (6, 7, 8))
-        kept.append(at_most(f"oldest lost job with {queues} queues", oldest, MOST_DISTANT_MS, "ms"))
-    return all(kept)
+        results.append(
+            at_most(f"oldest lost job with {queues} queues", oldest, MOST_DISTANT_MS, "ms")
+        )
+    return all(results)
 
 
 def oldest_lost_at_a_distance(queues: int, seconds: float) -> float:
-    with traffic.site() as site, DistantProxy(site.server.port) as proxy:
-        site.app("openQueues", queues)
-        site.start_archiver("--no-snapshots", url=f"redis://{LOOPBACK}:{proxy.port}")
+    with traffic.site() as backup_env, DistantProxy(backup_env.server.port) as proxy:
+        backup_env.app("openQueues", queues)
+        backup_env.start_archiver("--no-snapshots", url=f"redis://{LOOPBACK}:{proxy.port}")
         proxy.seconds = ROUND_TRIP_SECONDS
-        site.app("produce", SLOW, [f"idle-{number}" for number in range(queues)])
+        backup_env.app("produce", SLOW, [f"idle-{number}" for number in range(queues)])
         clock.sleep(seconds)
-        caused = site.cause("flush")
-        site.app("stop")
+        caused = backup_env.cause("flush")
+        backup_env.app("stop")
         clock.sleep(2)  # let pending uploads finish
-        site.kill_archiver()
-        traffic.sturdis_json("restore", site.store, "--all-queues", "--into", site.url, "--yes")
-        lost, _repeated = Ledger().account(site.app("settle"), caused)
+        backup_env.kill_archiver()
+        traffic.sturdis_json(
+            "restore", backup_env.store, "--all-queues", "--into", backup_env.url, "--yes"
+        )
+        lost, _repeated = Ledger().account(backup_env.app("settle"), caused)
     return 1000 * max((job.seconds_from(caused) for job in lost), default=0)
 
 
 def bull() -> bool:
     """Compare the command count for an idle Bull queue with the backup's own estimate."""
     print(f"journal: commands a day for {BULL_JOBS:,} jobs of Bull at rest")
-    with traffic.site("bull") as site:
-        site.app("add", "renewals", BULL_JOBS)
-        site.start_archiver("--no-snapshots")
-        (first,) = site.exports()
-        before = processed(site)
+    with traffic.site("bull") as backup_env:
+        backup_env.app("add", "renewals", BULL_JOBS)
+        backup_env.start_archiver("--no-snapshots")
+        (first,) = backup_env.exports()
+        before = processed(backup_env)
         clock.sleep(BULL_SECONDS)
-        daily = (processed(site) - before) * 86_400 / BULL_SECONDS + 24 * first["commands"]
+        daily = (processed(backup_env) - before) * 86_400 / BULL_SECONDS + 24 * first["commands"]
     announced = first["commands_a_day"]["idle"]
     name = f"with the full exports, over the {announced:,} that are announced"
     return at_most(name, 100 * daily / announced, 110, "%")
@@ -189,41 +193,44 @@ def bull() -> bool:
 def idle() -> bool:
     """Count the commands per idle minute, including the amortized cost of exports."""
     print("journal: commands a minute while nothing happens")
-    kept = []
+    results = []
     with ExitStack() as stack:
         sites = [stack.enter_context(traffic.site()) for _queues in IDLE_QUEUES]
-        for site, queues in zip(sites, IDLE_QUEUES, strict=True):
-            site.app("openQueues", queues)
-            site.start_archiver("--no-snapshots")
+        for backup_env, queues in zip(sites, IDLE_QUEUES, strict=True):
+            backup_env.app("openQueues", queues)
+            backup_env.start_archiver("--no-snapshots")
         clock.sleep(7)  # the first polls count every queue
-        before = [processed(site) for site in sites]
+        before = [processed(backup_env) for backup_env in sites]
         clock.sleep(60)
-        counts = [processed(site) - start - 1 for site, start in zip(sites, before, strict=True)]
-        for site, queues, count in zip(sites, IDLE_QUEUES, counts, strict=True):
-            export = idle_export(site)
+        counts = [
+            processed(backup_env) - start - 1
+            for backup_env, start in zip(sites, before, strict=True)
+        ]
+        for backup_env, queues, count in zip(sites, IDLE_QUEUES, counts, strict=True):
+            export = idle_export(backup_env)
             name = f"idle queues: {queues} ({count} between exports, {export} for an export)"
             limit = MOST_IDLE_FOR_SERVER + MOST_IDLE_FOR_QUEUE * queues
-            kept.append(at_most(name, count + export * 60 / JOURNALED_EVERY, limit, ""))
-    return all(kept)
+            results.append(at_most(name, count + export * 60 / JOURNALED_EVERY, limit, ""))
+    return all(results)
 
 
-def processed(site: Site) -> int:
-    return int(site.server.info("stats")["total_commands_processed"])
+def processed(backup_env: Site) -> int:
+    return int(backup_env.server.info("stats")["total_commands_processed"])
 
 
-def idle_export(site: Site) -> int:
+def idle_export(backup_env: Site) -> int:
     """Return the number of commands that an export sends when nothing has changed."""
-    site.kill_archiver()
-    before = len(site.exports())
-    site.start_archiver("--no-snapshots", "--every", "1")
-    wait_until(lambda: len(site.exports()) > before + 1, "a second export is stored")
-    return int(site.exports()[-1]["commands"])
+    backup_env.kill_archiver()
+    before = len(backup_env.exports())
+    backup_env.start_archiver("--no-snapshots", "--every", "1")
+    wait_until(lambda: len(backup_env.exports()) > before + 1, "a second export is stored")
+    return int(backup_env.exports()[-1]["commands"])
 
 
 def server() -> bool:
     """Compare server CPU time with and without a backup under the same traffic."""
     print(f"journal: CPU time of the server at {FAST:,} jobs a second, over that of one beside it")
-    kept = []
+    results = []
     with traffic.site() as first, traffic.site() as second:
         first.open_queues()
         second.open_queues()
@@ -231,58 +238,60 @@ def server() -> bool:
             turns = [(first, second), (second, first)] * (PAIRS // 2)
             ratios = [cpu_ratio(followed, alone, queue) for followed, alone in turns]
             name = f"{workload} (pairs: {', '.join(f'{100 * ratio:.0f}' for ratio in ratios)})"
-            kept.append(at_most(name, 100 * geometric_mean(ratios), MOST_CPU, "%"))
-    return all(kept)
+            results.append(at_most(name, 100 * geometric_mean(ratios), MOST_CPU, "%"))
+    return all(results)
 
 
 def cpu_ratio(followed: Site, alone: Site, queue: str) -> float:
     sites = (followed, alone)
     followed.start_archiver("--no-snapshots")
-    before = [cpu_seconds(site) for site in sites]
-    for site in sites:
-        site.app("produce", FAST, [queue])
+    before = [cpu_seconds(backup_env) for backup_env in sites]
+    for backup_env in sites:
+        backup_env.app("produce", FAST, [queue])
     clock.sleep(PAIR_SECONDS)
-    for site in sites:
-        site.app("stop")
-    jobs = [len(site.app("settle")["added"]) for site in sites]
-    used = [cpu_seconds(site) - start for site, start in zip(sites, before, strict=True)]
+    for backup_env in sites:
+        backup_env.app("stop")
+    jobs = [len(backup_env.app("settle")["added"]) for backup_env in sites]
+    used = [
+        cpu_seconds(backup_env) - start for backup_env, start in zip(sites, before, strict=True)
+    ]
     followed.kill_archiver()
     return (used[0] / jobs[0]) / (used[1] / jobs[1])
 
 
-def cpu_seconds(site: Site) -> float:
-    cpu = site.server.info("cpu")
+def cpu_seconds(backup_env: Site) -> float:
+    cpu = backup_env.server.info("cpu")
     return float(cpu["used_cpu_user"]) + float(cpu["used_cpu_sys"])
 
 
 def follower() -> bool:
     """Run BullMQ as fast as it can; the follower has kept up if it records no gap."""
     print("journal: BullMQ at full speed")
-    kept = []
-    with traffic.site() as site, bullmq((site.server.port,), 1) as load:
-        load(site.server.port)
-        site.start_archiver()
-        turns = [load(site.server.port) for _second in range(FLOOD_SECONDS)]
+    results = []
+    with traffic.site() as backup_env, bullmq((backup_env.server.port,), 1) as load:
+        load(backup_env.server.port)
+        backup_env.start_archiver()
+        turns = [load(backup_env.server.port) for _second in range(FLOOD_SECONDS)]
         rate = sum(turn.jobs for turn in turns) / sum(turn.seconds for turn in turns)
-        kept.append(has_kept_up(site, f"{rate:,.0f} jobs a second are added and run"))
-    with traffic.site() as site:
-        site.app("add", "mails", 1)
-        site.start_archiver()
+        results.append(has_kept_up(backup_env, f"{rate:,.0f} jobs a second are added and run"))
+    with traffic.site() as backup_env:
+        backup_env.app("add", "mails", 1)
+        backup_env.start_archiver()
 
         def burst() -> None:
-            site.app("burst", "mails", BURST, BULK)
-            site.app("stop")
+            backup_env.app("burst", "mails", BURST, BULK)
+            backup_env.app("stop")
 
         rate = BURST / timed(burst).wall
-        kept.append(has_kept_up(site, f"{BURST:,} jobs are added, {rate:,.0f} a second"))
-    return all(kept)
+        results.append(has_kept_up(backup_env, f"{BURST:,} jobs are added, {rate:,.0f} a second"))
+    return all(results)
 
 
-def has_kept_up(site: Site, traffic_name: str) -> bool:
-    site.status()  # waits for the journal
-    peak = peak_megabytes(site.archiver.pid)
+def has_kept_up(backup_env: Site, traffic_name: str) -> bool:
+    backup_env.status()  # waits for the journal
+    peak = peak_megabytes(backup_env.archiver.pid)
     return all([
-        at_most(f"{traffic_name}: gaps", len(site.gaps), 0, ""),
+        at_most(f"{traffic_name}: gaps", len(backup_env.gaps), 0, ""),
         at_most(f"{traffic_name}: memory of the archiver", peak, MOST_MEGABYTES, "MB"),
     ])  # fmt: skip
 
@@ -291,22 +300,22 @@ def listing() -> bool:
     """Compare the CPU time of listing a loss after some jobs, and after ten times as many."""
     print("journal: CPU time of `restore STORE --into`, which lists the losses")
     costs, jobs = [], 0
-    with traffic.site() as site, bullmq((site.server.port,), 0.1) as load:
-        site.app("add", "renewals", 171)
-        site.start_archiver()
-        site.cause("drain", "renewals")
-        wait_until(lambda: len(site.exports()) > 1, "the loss is stored")
+    with traffic.site() as backup_env, bullmq((backup_env.server.port,), 0.1) as load:
+        backup_env.app("add", "renewals", 171)
+        backup_env.start_archiver()
+        backup_env.cause("drain", "renewals")
+        wait_until(lambda: len(backup_env.exports()) > 1, "the loss is stored")
         for history in HISTORIES:
             while jobs < history:
-                jobs += load(site.server.port).jobs
-            costs.append(min(timed(lambda: list_losses(site)).cpu for _ in range(LISTINGS)))
+                jobs += load(backup_env.server.port).jobs
+            costs.append(min(timed(lambda: list_losses(backup_env)).cpu for _ in range(LISTINGS)))
     short, long = costs
     name = f"after {HISTORIES[1]:,} jobs over {HISTORIES[0]:,} ({long:.2f} s / {short:.2f} s)"
     return at_most(name, long / short, MOST_LISTING, "x")
 
 
-def list_losses(site: Site) -> None:
-    losses = traffic.sturdis_json("restore", site.store, "--into", site.url)["losses"]
+def list_losses(backup_env: Site) -> None:
+    losses = traffic.sturdis_json("restore", backup_env.store, "--into", backup_env.url)["losses"]
     assert [loss["jobs"] for loss in losses] == [171], losses
 
 

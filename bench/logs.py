@@ -32,12 +32,12 @@ ORDINARY = (
 
 def lines(size: int, share_of_errors: float) -> Iterator[str]:
     """Yield the entries of a Compose project's log; no two are alike."""
-    draw = random.Random(1)  # noqa: S311  no secret
+    rng = random.Random(1)  # noqa: S311  no secret
     while size > 0:
-        form = ERROR if draw.random() < share_of_errors else draw.choice(ORDINARY)
-        time = f"2026-03-01T12:{draw.randrange(60):02}:{draw.randrange(60):02}.000Z"
-        name, job = "".join(draw.choices(string.ascii_letters, k=8)), draw.getrandbits(96)
-        entry = form.format(time=time, name=name, id=f"{job:024x}", n=draw.randrange(1, 9))
+        form = ERROR if rng.random() < share_of_errors else rng.choice(ORDINARY)
+        time = f"2026-03-01T12:{rng.randrange(60):02}:{rng.randrange(60):02}.000Z"
+        name, job = "".join(rng.choices(string.ascii_letters, k=8)), rng.getrandbits(96)
+        entry = form.format(time=time, name=name, id=f"{job:024x}", n=rng.randrange(1, 9))
         size -= len(entry)
         yield entry
 
@@ -60,13 +60,13 @@ def cost(*command: str | Path) -> tuple[float, float]:
 
 def run() -> bool:
     """Measure a log with an error in 1,000 entries, and one with nothing but errors."""
-    kept = []
+    results = []
     with tempfile.TemporaryDirectory() as folder:
         patterns, log = Path(folder, "patterns"), Path(folder, "log")
-        patterns.write_text("".join(f"{extended(one)}\n" for one in kinds.messages()))
+        patterns.write_text("".join(f"{extended(message)}\n" for message in kinds.messages()))
         ours = (Path(sys.executable).with_name("sturdis"), "doctor", "--logs", log)
         log.write_text(ERROR.format(time="", n=1))
-        _, least = cost(*ours)
+        _, baseline_mb = cost(*ours)
         # grep only counts a matching line, where doctor also finds out whose error it is.
         for name, share, limit in (("few errors", 0.001, 5), ("only errors", 1, 10)):
             with log.open("w") as file:
@@ -76,7 +76,7 @@ def run() -> bool:
                 for _ in range(PAIRS)
             ]
             pairs = [(grep[0], doctor[0]) for grep, doctor in runs]
-            kept.append(times_baseline(f"doctor --logs / grep, {name}", pairs, limit))
-            growth = max(doctor[1] for _grep, doctor in runs) - least
-            kept.append(at_most(f"memory for {MEGABYTES} MB, above one error", growth, 10, "MB"))
-    return all(kept)
+            results.append(times_baseline(f"doctor --logs / grep, {name}", pairs, limit))
+            growth = max(doctor[1] for _grep, doctor in runs) - baseline_mb
+            results.append(at_most(f"memory for {MEGABYTES} MB, above one error", growth, 10, "MB"))
+    return all(results)

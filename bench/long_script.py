@@ -70,9 +70,11 @@ def plain(folder: Path, down_after: int) -> Iterator[tuple[Sentinels, str | None
             f"sentinel monitor main {LOOPBACK} {master.port} 2",
             f"sentinel down-after-milliseconds main {down_after}",
         )
-        three = [stack.enter_context(sentinel(folder / name, *lines)) for name in "xyz"]
-        wait_until(lambda: all("sentinels=3" in str(one.info("sentinel")) for one in three), "all")
-        yield Sentinels("main", tuple(Address(LOOPBACK, one.port) for one in three)), None
+        servers = [stack.enter_context(sentinel(folder / name, *lines)) for name in "xyz"]
+        wait_until(
+            lambda: all("sentinels=3" in str(server.info("sentinel")) for server in servers), "all"
+        )
+        yield Sentinels("main", tuple(Address(LOOPBACK, server.port) for server in servers)), None
 
 
 @contextlib.contextmanager
@@ -84,9 +86,13 @@ def ours(folder: Path) -> Iterator[tuple[Sentinels, str | None]]:
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as up:
         try:
             events = map(json.loads, up.stdout or ())
-            told = next(event for event in events if event["event"] == "ready")["sentinels"]
-            ports = (int(at.rpartition(":")[2]) for at in told["addresses"])
-            group = Sentinels(told["master_name"], tuple(Address(LOOPBACK, at) for at in ports))
+            sentinel_info = next(event for event in events if event["event"] == "ready")[
+                "sentinels"
+            ]
+            ports = (int(address.rpartition(":")[2]) for address in sentinel_info["addresses"])
+            group = Sentinels(
+                sentinel_info["master_name"], tuple(Address(LOOPBACK, port) for port in ports)
+            )
             yield group, (folder / "data/password").read_text().strip()
         finally:
             up.terminate()
@@ -98,15 +104,15 @@ def measure(group: Sentinels, password: str | None, seconds: str) -> str:
     printed = re.findall(r"(?s)const connection = \{.*?\n\};", connection.javascript(login))[0]
     environ = os.environ | {"NODE_PATH": str(NODE_MODULES), "REDIS_PASSWORD": password or ""}
     command = ["node", "-e", printed + CLIENT, seconds, SCRIPT]
-    ran = subprocess.run(command, env=environ, capture_output=True, check=False)
+    result = subprocess.run(command, env=environ, capture_output=True, check=False)
     time.sleep(SETTLE)
     first = replace(group.addresses[0], password=password)
-    with Link(first) as link:
-        named = sentinels.ask_master(link.call, group.master_name)
-    with Link(replace(first, port=int(named["port"])), reply_seconds=None) as link:
-        runs = int(replies.text(link.call("GET", "runs") or b"0"))
+    with Link(first) as conn:
+        master_info = sentinels.ask_master(conn.call, group.master_name)
+    with Link(replace(first, port=int(master_info["port"])), reply_seconds=None) as conn:
+        runs = int(replies.text(conn.call("GET", "runs") or b"0"))
     effect = f"took effect {runs} times"
-    return f"{'failed' if ran.returncode else 'succeeded'}, {effect}, epoch {named['config-epoch']}"
+    return f"{'failed' if result.returncode else 'succeeded'}, {effect}, epoch {master_info['config-epoch']}"
 
 
 def main() -> None:

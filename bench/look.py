@@ -35,8 +35,8 @@ def run() -> bool:
 def _measure(target: str) -> bool:
     print(f"look: medians of {PAIRS} pairs")
     empty = times_baseline("verify of an empty server over INFO by redis-py", _pairs(target), RATIO)
-    with Link(address.parse(target), reply_seconds=None) as link:
-        link.call("EVAL", FILL, 0, KEYS)
+    with Link(address.parse(target), reply_seconds=None) as conn:
+        conn.call("EVAL", FILL, 0, KEYS)
     full = times_baseline(f"the same with {KEYS:,} jobs", _pairs(target), RATIO)
     return empty and full
 

@@ -46,13 +46,13 @@ def move(language: str, folder: Path) -> str:
             jobs.wait_until_added(PATIENCE)
             drain(Address(LOOPBACK, old.port))
             jobs.end()
-            told = account(Address(LOOPBACK, old.port), log)
+            job_account = account(Address(LOOPBACK, old.port), log)
             moving.send_signal(signal.SIGINT)
         added = sorted(event.at for event in load_log.read(log) if isinstance(event, Acknowledged))
     longest = max(later - earlier for earlier, later in pairwise(added))
-    fates = ", ".join(f"{count} {fate.value}" for fate, count in told.fates.items())
-    doubts = told.unpromised.in_doubt
-    return f"{longest:5} ms  {fates}, {told.done_twice} done twice, {doubts} in doubt"
+    fates = ", ".join(f"{count} {fate.value}" for fate, count in job_account.outcome_counts.items())
+    doubts = job_account.unpromised.in_doubt
+    return f"{longest:5} ms  {fates}, {job_account.done_twice} done twice, {doubts} in doubt"
 
 
 def main(moves: int) -> None:

@@ -111,9 +111,9 @@ class Takers:
     def _listen(self, process: subprocess.Popen[str]) -> None:
         assert process.stdout is not None
         for line in process.stdout:
-            job, queue, at = line.split()
+            job, queue, time_ms = line.split()
             with self.news:
-                self.taken.setdefault((job, queue), int(at) / 1000)
+                self.taken.setdefault((job, queue), int(time_ms) / 1000)
                 self.news.notify_all()
 
 
@@ -144,13 +144,13 @@ def start_workers(folder: Path, port: int) -> tuple[Takers, list[str]]:
 async def add(port: int, job: str, names: Sequence[str], *, spread: float = 0) -> None:
     """Add a job to each queue, all within `spread` seconds."""
 
-    async def one(name: str) -> None:
+    async def add_job(name: str) -> None:
         await asyncio.sleep(random.uniform(0, spread))  # noqa: S311  no secret
         queue = Queue(name, {"connection": client})
         await queue.add(job, {}, {"removeOnComplete": True})
 
     client = connect_bullmq(Address(LOOPBACK, port))
-    await asyncio.gather(*map(one, names))
+    await asyncio.gather(*map(add_job, names))
     await client.aclose()
 
 
@@ -167,9 +167,9 @@ def outage(seconds: float) -> Mapping[str, float | None]:
             server.kill()
         time.sleep(seconds)  # the outage
         try:
-            with start_server(folder / "data", *SETTINGS, port=port) as again:
+            with start_server(folder / "data", *SETTINGS, port=port) as restarted_server:
                 served = time.time()
-                return _after(again, served, takers, names)
+                return _after(restarted_server, served, takers, names)
         finally:
             for process in takers.processes:
                 process.kill()
@@ -180,12 +180,20 @@ def _after(
 ) -> Mapping[str, float | None]:
     asyncio.run(add(server.port, "after", names))
     address = f"redis://{LOOPBACK}:{server.port}"
-    well = run.probe([name for name in names if not name.startswith(HANGING)], address).queues
-    assert all(one.state is State.TAKEN for one in well), f"they would be restarted: {well}"
+    healthy_queues = run.probe(
+        [name for name in names if not name.startswith(HANGING)], address
+    ).queues
+    assert all(verdict.state is State.TAKEN for verdict in healthy_queues), (
+        f"they would be restarted: {healthy_queues}"
+    )
     never = takers.wait("after", names, PATIENCE)
     verdicts = run.probe(names, address, seconds=5).queues
-    found = {one.queue.partition(":")[2] for one in verdicts if one.state is State.STUCK}
-    assert found == never, f"sturdis probe finds {found}, and none was taken in {never}"
+    stuck_queues = {
+        verdict.queue.partition(":")[2] for verdict in verdicts if verdict.state is State.STUCK
+    }
+    assert stuck_queues == never, (
+        f"sturdis probe finds {stuck_queues}, and none was taken in {never}"
+    )
     return {name: None if name in never else takers.taken["after", name] - served for name in names}
 
 

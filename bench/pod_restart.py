@@ -48,8 +48,8 @@ def run() -> bool:
 
 def _deploy(cluster: Cluster, manifests: list[dict[str, Any]]) -> None:
     namespace = manifests[-1]["metadata"]["namespace"]
-    wanted = ("Namespace", "ConfigMap", "Service", "StatefulSet")
-    items = [one for one in manifests if one["kind"] in wanted]
+    kinds = ("Namespace", "ConfigMap", "Service", "StatefulSet")
+    items = [manifest for manifest in manifests if manifest["kind"] in kinds]
     listed = {"apiVersion": "v1", "kind": "List", "items": items}
     cluster.kubectl(
         "apply", "--server-side", "--force-conflicts", "-f", "-", given=json.dumps(listed)
@@ -59,8 +59,8 @@ def _deploy(cluster: Cluster, manifests: list[dict[str, Any]]) -> None:
 
 def _bare(spec: Spec) -> list[dict[str, Any]]:
     """Return our manifests, modified to run redis-server directly."""
-    found = copy.deepcopy(objects.deployment(spec))
-    server = found["statefulset.yaml"]["spec"]["template"]["spec"]["containers"][0]
+    manifests = copy.deepcopy(objects.deployment(spec))
+    server = manifests["statefulset.yaml"]["spec"]["template"]["spec"]["containers"][0]
     server["command"] = ["redis-server"]
     server["args"] = [
         "--appendonly", "yes", "--appendfsync", "everysec", "--maxmemory-policy", "noeviction",
@@ -68,13 +68,13 @@ def _bare(spec: Spec) -> list[dict[str, Any]]:
     ]  # fmt: skip
     del server["startupProbe"], server["livenessProbe"]
     assert workload.PROBE in server["readinessProbe"]["exec"]["command"][1]
-    return list(found.values())
+    return list(manifests.values())
 
 
 def _fill(cluster: Cluster, namespace: str) -> None:
     script = f"for i=1,{KEYS} do redis.call('SET', 'k'..i, string.rep('v', 100)) end"
-    words = ("redis-cli", "EVAL", script, "0")
-    cluster.kubectl("exec", "-n", namespace, "redis-0", "-c", "redis", "--", *words)
+    args = ("redis-cli", "EVAL", script, "0")
+    cluster.kubectl("exec", "-n", namespace, "redis-0", "-c", "redis", "--", *args)
 
 
 def _restart(cluster: Cluster, namespace: str) -> float:

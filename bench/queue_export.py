@@ -56,36 +56,36 @@ def exporting(server: Server, folder: Path, size: int) -> tuple[bool, float, flo
     sturdis = (Path(sys.executable).with_name("sturdis"), "queues")
     ours, memory = client_cost(server, *sturdis, "export", "--output", file, target)
     name = f"export of {size:,}: CPU over getJobs() ({ours:,.0f} ms / {theirs:,.0f} ms)"
-    kept = at_most(name, ours / theirs, 1.0, "x")
-    with contextlib.closing(queues.Measured(server)) as link:
-        link.step_limit = queues.STEP_MS
-        export(link, folder / f"again-{size}")
-        kept &= queues.longest_step(f"export of {size:,}", link)
+    passed = at_most(name, ours / theirs, 1.0, "x")
+    with contextlib.closing(queues.Measured(server)) as conn:
+        conn.step_limit = queues.STEP_MS
+        export(conn, folder / f"again-{size}")
+        passed &= queues.longest_step(f"export of {size:,}", conn)
     server.call("FLUSHALL")
     _ms, restore_memory = client_cost(server, *sturdis, "restore", file, "--yes", target)
     assert server.call("LLEN", queues.QUEUE.key("wait")) == size
-    return kept, memory, restore_memory
+    return passed, memory, restore_memory
 
 
 def restoring_tenth(server: Server, folder: Path, size: int) -> tuple[bool, float]:
     """Return whether the benchmark passed, and the server's CPU time per job in ms."""
     file, jobs = folder / f"tenth-{size}", size // 10
 
-    def remove(link: queues.Measured) -> None:
-        plan = change_rules.plan(link, queues.QUEUE, "remove", Search(["waiting"], name="tenth"))
+    def remove(conn: queues.Measured) -> None:
+        plan = change_rules.plan(conn, queues.QUEUE, "remove", Search(["waiting"], name="tenth"))
         with Export(file) as saved:
-            list(change_rules.carry_out(link, plan, saved))
+            list(change_rules.carry_out(conn, plan, saved))
 
-    with contextlib.closing(queues.Measured(server)) as link:
-        queues.cost_ms(server, "wait", size, partial(remove, link))
-        link.steps = []
-        assert restore.restore(link, file, restore.read(file), lambda _back: None).back == jobs
-        cost, trips = sum(link.steps) / jobs, 100 * len(link.steps) / jobs
-        kept = at_most(f"restore of {jobs:,}: round trips for 100 jobs", trips, 10, "")
-        kept &= queues.longest_step(f"restore of every tenth of {size:,}", link)
-        order = link.call("LRANGE", queues.QUEUE.key("wait"), 0, -1)
+    with contextlib.closing(queues.Measured(server)) as conn:
+        queues.cost_ms(server, "wait", size, partial(remove, conn))
+        conn.steps = []
+        assert restore.restore(conn, file, restore.read(file), lambda _back: None).back == jobs
+        cost, trips = sum(conn.steps) / jobs, 100 * len(conn.steps) / jobs
+        passed = at_most(f"restore of {jobs:,}: round trips for 100 jobs", trips, 10, "")
+        passed &= queues.longest_step(f"restore of every tenth of {size:,}", conn)
+        order = conn.call("LRANGE", queues.QUEUE.key("wait"), 0, -1)
         assert order == tuple(b"%d" % job for job in range(size, 0, -1))
-    return kept, cost
+    return passed, cost
 
 
 def restoring(server: Server, folder: Path, sizes: Sequence[int]) -> bool:
@@ -93,19 +93,19 @@ def restoring(server: Server, folder: Path, sizes: Sequence[int]) -> bool:
     restored = [restoring_tenth(server, folder, size) for size in sizes]
     small, large = 1000 * restored[0][1], 1000 * restored[-1][1]
     growth = f"restore: server CPU for each job, large over small ({large:.0f} / {small:.0f} µs)"
-    return all([at_most(growth, large / small, 1.5, "x"), *(one[0] for one in restored)])
+    return all([at_most(growth, large / small, 1.5, "x"), *(result[0] for result in restored)])
 
 
 def run(sizes: Sequence[int]) -> bool:
     """Benchmark full exports and return whether they are within the limits."""
     with tempfile.TemporaryDirectory() as name, start_server(Path(name, "data")) as server:
         exported = [exporting(server, Path(name), size) for size in sizes]
-    kept = all(one[0] for one in exported)
+    passed = all(result[0] for result in exported)
     for column, task in ((1, "export"), (2, "restore")):
         small, large = exported[0][column], exported[-1][column]
         growth = f"{task}: peak memory, large over small ({large:.0f} MB / {small:.0f} MB)"
-        kept &= at_most(growth, large / small, 1.5, "x")
-    return kept
+        passed &= at_most(growth, large / small, 1.5, "x")
+    return passed
 
 
 if __name__ == "__main__":

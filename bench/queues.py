@@ -91,11 +91,11 @@ class Measured(Link):
 
 def cost_ms(server: Server, state: str, size: int, work: Callable[[], object]) -> float:
     """Refill the queue and return the server CPU time used by `work`."""
-    with Link(Address(LOOPBACK, server.port), reply_seconds=None) as link:
-        link.call("FLUSHALL", "SYNC")
+    with Link(Address(LOOPBACK, server.port), reply_seconds=None) as conn:
+        conn.call("FLUSHALL", "SYNC")
         for first in range(1, size + 1, FILLED_AT_ONCE):
             last = min(size, first + FILLED_AT_ONCE - 1)
-            link.call("EVAL", FILL, 0, QUEUE.key(""), state, first, last)
+            conn.call("EVAL", FILL, 0, QUEUE.key(""), state, first, last)
     before = server_ms(server)
     work()
     return server_ms(server) - before
@@ -117,58 +117,58 @@ def export(*, saves: bool) -> Iterator[Export]:
         yield opened
 
 
-def remove_tenth(link: Link) -> None:
+def remove_tenth(conn: Link) -> None:
     """Do what `queues remove --state waiting --name tenth` does."""
-    plan = change_rules.plan(link, QUEUE, "remove", Search(["waiting"], name="tenth"))
+    plan = change_rules.plan(conn, QUEUE, "remove", Search(["waiting"], name="tenth"))
     with export(saves=True) as file:
-        list(change_rules.carry_out(link, plan, file))
+        list(change_rules.carry_out(conn, plan, file))
 
 
-def clean_all(link: Link, *, saves: bool) -> None:
+def clean_all(conn: Link, *, saves: bool) -> None:
     """Do what `queues clean QUEUE --keep 0s` does."""
     with export(saves=saves) as file:
-        clean.clean(link, clean.plan(link, [QUEUE], clean.Retention(0)), file, done=lambda _: None)
+        clean.clean(conn, clean.plan(conn, [QUEUE], clean.Retention(0)), file, done=lambda _: None)
 
 
-def longest_step(name: str, link: Measured) -> bool:
+def longest_step(name: str, conn: Measured) -> bool:
     """Print the longest step since the last call and check it against the limit."""
-    steps, link.steps = link.steps, []
+    steps, conn.steps = conn.steps, []
     usual = statistics.quantiles(steps, n=100, method="inclusive")[-1]
     label = f"{name}: longest step (99 %: {usual:.1f} ms)"
-    return at_most(label, max(steps), link.step_limit, "ms")
+    return at_most(label, max(steps), conn.step_limit, "ms")
 
 
-def removal_cost(server: Server, link: Measured, size: int) -> float:
+def removal_cost(server: Server, conn: Measured, size: int) -> float:
     """Remove every tenth job of a new queue, and return the server's µs for each removed job."""
-    total_ms = cost_ms(server, "wait", size, partial(remove_tenth, link))
+    total_ms = cost_ms(server, "wait", size, partial(remove_tenth, conn))
     left = server.call("LRANGE", QUEUE.key("wait"), 0, -1)
     assert left == tuple(b"%d" % job for job in range(size, 0, -1) if job % 10)
     return 1000 * total_ms / (size // 10)
 
 
-def removing(server: Server, link: Measured, sizes: Sequence[int]) -> Iterator[bool]:
+def removing(server: Server, conn: Measured, sizes: Sequence[int]) -> Iterator[bool]:
     """Benchmark `remove`, and yield whether each measurement is within its limit."""
-    each = []
+    costs = []
     for size in sizes:
         name = f"remove every tenth of {size:,} waiting jobs"
-        ours = removal_cost(server, link, size)
+        ours = removal_cost(server, conn, size)
         sample = range(10, size + 1, size // SAMPLED)
         work = partial(bullmq, server, "remove", *sample)
         theirs = 1000 * cost_ms(server, "wait", size, work) / len(sample)
         yield at_most(f"{name} ({ours:.0f} / {theirs:.0f} µs a job)", ours / theirs, 1, "x")
-        yield longest_step(name, link)
-        each.append(ours)
-    ratios = [each[-1] / each[0]]
+        yield longest_step(name, conn)
+        costs.append(ours)
+    ratios = [costs[-1] / costs[0]]
     for _pair in range(GROWTH_PAIRS - 1):
-        short_queue_cost = removal_cost(server, link, sizes[0])
-        ratios.append(removal_cost(server, link, sizes[-1]) / short_queue_cost)
-    link.steps = []
+        short_queue_cost = removal_cost(server, conn, sizes[0])
+        ratios.append(removal_cost(server, conn, sizes[-1]) / short_queue_cost)
+    conn.steps = []
     listed = ", ".join(f"{ratio:.2f}" for ratio in ratios)
     growth = f"remove: CPU a job at {sizes[-1]:,} over {sizes[0]:,} ({listed})"
     yield at_most(growth, statistics.median(ratios), 1.5, "x")
 
 
-def cleaning(server: Server, link: Measured, size: int) -> Iterator[bool]:
+def cleaning(server: Server, conn: Measured, size: int) -> Iterator[bool]:
     """Benchmark `clean`, and yield whether each measurement is within its limit."""
     for saves, task, name, limit in (
         (False, "clean", f"clean {size:,} --no-export over clean()", CLEAN_LIMIT),
@@ -178,34 +178,34 @@ def cleaning(server: Server, link: Measured, size: int) -> Iterator[bool]:
         for _round in range(ROUNDS):
             theirs.append(cost_ms(server, "completed", size, partial(bullmq, server, task)))
             assert server.call("EXISTS", QUEUE.key("completed")) == 0
-            link.steps = []
-            ours.append(cost_ms(server, "completed", size, partial(clean_all, link, saves=saves)))
+            conn.steps = []
+            ours.append(cost_ms(server, "completed", size, partial(clean_all, conn, saves=saves)))
             assert server.call("EXISTS", QUEUE.key("completed"), QUEUE.key(str(size))) == 0
-            steps.append(link.steps)
+            steps.append(conn.steps)
         figures = f"{min(ours):.0f} / {min(theirs):.0f} ms of CPU"
         yield at_most(f"{name} ({figures})", min(ours) / min(theirs), limit, "x")
-        link.steps = min(steps, key=max)
-        yield longest_step(name, link)
+        conn.steps = min(steps, key=max)
+        yield longest_step(name, conn)
 
 
 def run_changes(sizes: Sequence[int] = SIZES) -> bool:
     """Benchmark `remove`, its undo and `clean` on each server. Return whether all passed."""
     from bench import queue_export  # noqa: PLC0415  it builds on this module
 
-    kept: list[bool] = []
+    results: list[bool] = []
     for program in (None, *filter(None, [shutil.which("redis-server")])):
         with (
             tempfile.TemporaryDirectory() as folder,
             start_server(Path(folder), server=program) as server,
-            contextlib.closing(Measured(server)) as link,
+            contextlib.closing(Measured(server)) as conn,
         ):
             info = server.info("server")
             name = "valkey" if "valkey_version" in info else "redis"
             print(f"on {name} {info[f'{name}_version']}:", flush=True)
-            kept += removing(server, link, sizes)
-            kept.append(queue_export.restoring(server, Path(folder), sizes))
-            kept += cleaning(server, link, sizes[-1])
-    return all(kept)
+            results += removing(server, conn, sizes)
+            results.append(queue_export.restoring(server, Path(folder), sizes))
+            results += cleaning(server, conn, sizes[-1])
+    return all(results)
 
 
 def run_remove() -> bool:
@@ -213,10 +213,10 @@ def run_remove() -> bool:
     with (
         tempfile.TemporaryDirectory() as folder,
         start_server(Path(folder)) as server,
-        contextlib.closing(Measured(server)) as link,
+        contextlib.closing(Measured(server)) as conn,
     ):
-        kept = list(removing(server, link, SIZES))
-    return all(kept)
+        results = list(removing(server, conn, SIZES))
+    return all(results)
 
 
 def run() -> bool:

@@ -65,14 +65,16 @@ def run(size: int) -> None:
         data[len(data) // 3] ^= 4
         assert timed("correct a wrong bit", lambda: correction.correct(data))
         for fifth in range(5):
-            at = (len(data) * (2 * fifth + 1) // 10) // PAGE * PAGE
-            data[at : at + PAGE] = os.urandom(PAGE)
+            offset = (len(data) * (2 * fifth + 1) // 10) // PAGE * PAGE
+            data[offset : offset + PAGE] = os.urandom(PAGE)
         assert not timed(
             "find that five pages are not three bytes", lambda: correction.correct(data)
         )
-        found = timed("salvage", lambda: salvage.salvage(data))
-        timed("write", lambda: sum(map(len, writer.write(data, found))))
-        print(f"{found.kept[0]} of {found.announced[0]} keys kept, {len(found.losses)} losses")
+        result = timed("salvage", lambda: salvage.salvage(data))
+        timed("write", lambda: sum(map(len, writer.write(data, result))))
+        print(
+            f"{result.kept_key_counts[0]} of {result.announced[0]} keys kept, {len(result.losses)} losses"
+        )
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1000
         print(f"{peak:.0f} MB of memory at most, the mapped file included")
 

@@ -63,5 +63,5 @@ def scanned(path: Path) -> None:
     """
     with path.open("rb", buffering=0) as file:
         seen = scan(iter(lambda: file.read(CHUNK), b""))
-    if seen.excess:
+    if seen.tail_size:
         raise ValueError(seen)

@@ -59,9 +59,9 @@ def queues_in(source: MetricsSource) -> int:
     return exposition(source.read()).count(b"\nbullmq_queue_paused{")
 
 
-def spent(link: Link) -> float:
+def spent(conn: Link) -> float:
     """Return the processor time that the server has used so far, in ms."""
-    (reply,) = link.call_all([("INFO", "cpu")])
+    (reply,) = conn.call_all([("INFO", "cpu")])
     cpu = replies.parse(text(reply))
     return 1000 * (float(cpu["used_cpu_sys"]) + float(cpu["used_cpu_user"]))
 
@@ -76,34 +76,34 @@ def _measure(address: Address) -> tuple[list[tuple[float, float]], float]:
     costs, lengths = [], []
     counting = [command for number in range(QUEUES) for command in counts(number)]
     source = MetricsSource(address, search_seconds=NEVER_AGAIN)
-    with Link(address) as link, closing(source):
+    with Link(address) as conn, closing(source):
         for number in range(QUEUES):
-            link.call_all(queue(number))
+            conn.call_all(queue(number))
         wait_until(lambda: queues_in(source) == QUEUES, "every queue was found", seconds=60)
         for _ in range(SCRAPES):
-            idle = spent(link)
-            link.call_all(counting)
-            before, began = spent(link), time.perf_counter()
+            idle = spent(conn)
+            conn.call_all(counting)
+            before, began = spent(conn), time.perf_counter()
             source.read()
             lengths.append(1000 * (time.perf_counter() - began))
-            costs.append((before - idle, spent(link) - before))
+            costs.append((before - idle, spent(conn) - before))
     return costs, statistics.median(lengths)
 
 
 def run(*servers: str) -> bool:
     """Run the benchmark and return whether it passed."""
-    found = servers or tuple(filter(None, [binaries.find_embedded()]))
-    if not found:
+    paths = servers or tuple(filter(None, [binaries.find_embedded()]))
+    if not paths:
         print("scrape: no embedded server on this machine")
-    kept = True
-    for path in found:
+    passed = True
+    for path in paths:
         costs, length = measure(path)
-        shown = binaries.inspect(path)
+        binary = binaries.inspect(path)
         print(
-            f"scrape of {QUEUES} queues: medians of {SCRAPES}, on {shown}; it took {length:.0f} ms"
+            f"scrape of {QUEUES} queues: medians of {SCRAPES}, on {binary}; it took {length:.0f} ms"
         )
-        kept &= times_baseline("the server's CPU over only counting the jobs", costs, RATIO)
-    return kept
+        passed &= times_baseline("the server's CPU over only counting the jobs", costs, RATIO)
+    return passed
 
 
 if __name__ == "__main__":

@@ -26,9 +26,11 @@ def measure(path: str) -> str:
         wait_until(lambda: not rewrites(target), "the rewrite is over", seconds=60)
         used = int(re.findall(r"used_memory:(\d+)", said(target, "info", "memory"))[0])
         status = Path(f"/proc/{server.pid}/status").read_text()
-        most = int(re.findall(r"VmHWM:\s+(\d+) kB", status)[0]) << 10
-    shown = f"{binaries.inspect(path)}"
-    return f"{shown:<16}used_memory {units.human_bytes(used):<8} most {units.human_bytes(most)}"
+        peak_bytes = int(re.findall(r"VmHWM:\s+(\d+) kB", status)[0]) << 10
+    label = f"{binaries.inspect(path)}"
+    return (
+        f"{label:<16}used_memory {units.human_bytes(used):<8} most {units.human_bytes(peak_bytes)}"
+    )
 
 
 def rewrites(target: str) -> bool:
@@ -36,10 +38,10 @@ def rewrites(target: str) -> bool:
     return "aof_rewrite_in_progress:1" in said(target, "info", "persistence")
 
 
-def said(target: str, *words: str) -> str:
+def said(target: str, *args: str) -> str:
     """Return the reply to one command."""
     return subprocess.run(
-        [*STURDIS, "cli", "--target", target, *words], capture_output=True, text=True, check=True
+        [*STURDIS, "cli", "--target", target, *args], capture_output=True, text=True, check=True
     ).stdout
 
 

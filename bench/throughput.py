@@ -50,11 +50,11 @@ def run() -> bool:
     print(f"throughput: interleaved pairs on {binaries.inspect(server)}, under `up` and scraped")
     print("every second, over the bare server with the same redis.conf")
     with bare.serving(server) as alone, under_up(server) as supervised:
-        kept = [
+        results = [
             compared(name, load, pairs, alone.port, supervised)
             for name, load, pairs in loads(alone.port, supervised.port)
         ]
-    return all(kept)
+    return all(results)
 
 
 def loads(*servers: int) -> Iterator[tuple[str, Load, int]]:
@@ -89,18 +89,18 @@ def compared(name: str, load: Load, pairs: int, alone: int, supervised: "Supervi
         if pair >= 0:  # skip the warm-up pair
             ratios.append(rate / base)
             best = max(best, rate, base)
-    shown = f"{name} (up to {best:,.0f}/s): mean {geometric_mean(ratios):.3f}, lower 95 % bound"
-    return at_least(shown, lower_bound(ratios), LEAST_RATIO)
+    label = f"{name} (up to {best:,.0f}/s): mean {geometric_mean(ratios):.3f}, lower 95 % bound"
+    return at_least(label, lower_bound(ratios), LEAST_RATIO)
 
 
 def redis_benchmark(port: int) -> float:
     """Run redis-benchmark and return the mean requests per second."""
     options = ("-t", "set,lpush", "-n", str(REQUESTS), "-P", "16", "-q", "--csv")
     command = ["redis-benchmark", "-p", str(port), *options]
-    shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    rates = [float(rate) for rate in re.findall(r'^"[A-Z]+","([0-9.]+)"', shown, re.MULTILINE)]
-    with Link(Address(ports.LOOPBACK, port)) as link:
-        link.call("FLUSHALL")
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    rates = [float(rate) for rate in re.findall(r'^"[A-Z]+","([0-9.]+)"', output, re.MULTILINE)]
+    with Link(Address(ports.LOOPBACK, port)) as conn:
+        conn.call("FLUSHALL")
     return len(rates) / sum(1 / rate for rate in rates)
 
 
@@ -130,15 +130,15 @@ def bullmq(servers: Sequence[int], seconds: float) -> Iterator[Callable[[int], D
     ) as process:
         assert process.stdin is not None
         assert process.stdout is not None
-        asked, answers = process.stdin, process.stdout
+        stdin, stdout = process.stdin, process.stdout
 
         def load(port: int) -> Done:
-            print(port, 1000 * seconds, file=asked, flush=True)
-            jobs, ms = answers.readline().split()
+            print(port, 1000 * seconds, file=stdin, flush=True)
+            jobs, ms = stdout.readline().split()
             return Done(int(jobs), float(ms) / 1000)
 
         yield load
-        asked.close()
+        stdin.close()
 
 
 class Supervised:

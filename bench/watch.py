@@ -70,12 +70,12 @@ main()
 """Runs the CLI without the 2-second sampling delay or a minimum for `--every`."""
 
 
-def without_aof(link: Link) -> None:
+def without_aof(conn: Link) -> None:
     """Turn the append-only file off, without a trace in the statistics.
 
     After a CONFIG SET, doctor asks every other server of this machine which file it reads.
     """
-    link.call_all([("CONFIG", "SET", "appendonly", "no"), ("CONFIG", "RESETSTAT")])
+    conn.call_all([("CONFIG", "SET", "appendonly", "no"), ("CONFIG", "RESETSTAT")])
 
 
 @contextmanager
@@ -83,18 +83,18 @@ def watched(path: str, jobs: int) -> Iterator[Callable[[], tuple[float, int]]]:
     """Yield a function that runs a check and returns its CPU ms and command count."""
     with (
         bare.serving(path) as server,
-        Link(server.address, reply_seconds=None) as link,
+        Link(server.address, reply_seconds=None) as conn,
         tempfile.TemporaryDirectory() as state,
         Watcher(TargetRequest(str(server.address)), None, Settings(state=Path(state))) as watcher,
     ):
-        without_aof(link)
+        without_aof(conn)
         for number in range(QUEUES):
-            fill(link, f"q{number}", jobs // QUEUES)
+            fill(conn, f"q{number}", jobs // QUEUES)
 
         def one_round() -> tuple[float, int]:
-            before, view = scrape.spent(link), watcher.round()
+            before, view = scrape.spent(conn), watcher.run_check()
             assert len(view.queues) == QUEUES
-            return scrape.spent(link) - before, view.commands
+            return scrape.spent(conn) - before, view.commands
 
         one_round()  # only the first searches all keys
         yield one_round
@@ -104,17 +104,17 @@ def watched(path: str, jobs: int) -> Iterator[Callable[[], tuple[float, int]]]:
 def healthy(path: str) -> bool:
     """Count the commands sent for healthy queues over one full inspection cycle."""
     names, counts = [f"q{number}" for number in range(HEALTHY_QUEUES)], []
-    with bare.serving(path) as server, Link(server.address, reply_seconds=None) as link:
-        without_aof(link)
+    with bare.serving(path) as server, Link(server.address, reply_seconds=None) as conn:
+        without_aof(conn)
         for name in names:
-            idle(link, name, JOBS // 10 // HEALTHY_QUEUES)
+            idle(conn, name, JOBS // 10 // HEALTHY_QUEUES)
         settings = Settings(state=server.folder / "state")
         with Watcher(TargetRequest(str(server.address)), None, settings) as watcher:
-            watcher.round()
+            watcher.run_check()
             for _round in range(TURN_ROUNDS):
                 for name in names:
-                    run_jobs(link, name, 10)
-                counts.append(watcher.round().commands)
+                    run_jobs(conn, name, 10)
+                counts.append(watcher.run_check().commands)
     goal, name = 30 + 10 * HEALTHY_QUEUES, f"{HEALTHY_QUEUES} healthy queues"
     kept = at_most(f"a usual round of {name}", statistics.median(counts), goal, "commands")
     kept &= announced(watcher.view.expected_commands, statistics.mean(counts))
@@ -175,21 +175,21 @@ def application(_path: str, every: int = APPLICATION_EVERY) -> bool:
 
 def busy(path: str) -> bool:
     """Measure the overhead of `watch` at 1,000 jobs per second."""
-    with bare.serving(path) as server, Link(server.address) as link, hook() as receiver:
-        without_aof(link)
-        idle(link, "mails", 100)
+    with bare.serving(path) as server, Link(server.address) as conn, hook() as receiver:
+        without_aof(conn)
+        idle(conn, "mails", 100)
 
         def load() -> float:
             """Run the workload and return the server's CPU utilization as a percentage."""
-            began, before = time.monotonic(), scrape.spent(link)
+            began, before = time.monotonic(), scrape.spent(conn)
             for tenth in range(1, 10 * BUSY_SECONDS + 1):
-                run_jobs(link, "mails", JOBS_A_SECOND // 10)
+                run_jobs(conn, "mails", JOBS_A_SECOND // 10)
                 threading.Event().wait(began + tenth / 10 - time.monotonic())
-            return (scrape.spent(link) - before) / 10 / (time.monotonic() - began)
+            return (scrape.spent(conn) - before) / 10 / (time.monotonic() - began)
 
         alone = load()
-        words = ["watch", str(server.address), "--every", "5s", "--heartbeat", receiver.url]
-        program = [sys.executable, "-m", "sturdis", *words, "--state", server.folder / "state"]
+        args = ["watch", str(server.address), "--every", "5s", "--heartbeat", receiver.url]
+        program = [sys.executable, "-m", "sturdis", *args, "--state", server.folder / "state"]
         with subprocess.Popen(
             program, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         ) as watch:
@@ -224,8 +224,8 @@ def cost(path: str) -> bool:
 def command(server: bare.Bare, *options: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Run `watch` with no delay between checks, and yield the process and its URL."""
     port = ports.claim(0, option="")
-    words = ["watch", str(server.address), "--every", "1ms", "--listen", str(port), *options]
-    program = [sys.executable, "-c", HURRIED, *words, "--state", server.folder / "state"]
+    args = ["watch", str(server.address), "--every", "1ms", "--listen", str(port), *options]
+    program = [sys.executable, "-c", HURRIED, *args, "--state", server.folder / "state"]
     with subprocess.Popen(program, stdout=subprocess.DEVNULL, stderr=-1, text=True) as watch:
         try:
             yield watch, f"http://{ports.LOOPBACK}:{port}/"
@@ -236,8 +236,8 @@ def command(server: bare.Bare, *options: str) -> Iterator[tuple[subprocess.Popen
 def visit(page: str) -> None:
     """Request the largest pages, and the metrics."""
     for path in ("?span=day", "?span=week", "metrics"):
-        with urllib.request.urlopen(page + path) as answer:  # noqa: S310  our own
-            answer.read()
+        with urllib.request.urlopen(page + path) as response:  # noqa: S310  our own
+            response.read()
 
 
 def megabytes(pid: int, field: str = "VmHWM") -> float:
@@ -248,12 +248,12 @@ def megabytes(pid: int, field: str = "VmHWM") -> float:
 
 def memory(path: str) -> bool:
     """Measure the worst case: 1,000 stuck queues, a full history, and a destination that fails."""
-    with bare.serving(path) as server, Link(server.address) as link, hook() as receiver:
-        without_aof(link)
+    with bare.serving(path) as server, Link(server.address) as conn, hook() as receiver:
+        without_aof(conn)
         (server.folder / "state").mkdir()
         kept = history(server.folder / "state" / "history.db")
         for number in range(MANY_QUEUES):
-            fill(link, f"queue-{number:04}", JOBS // MANY_QUEUES)
+            fill(conn, f"queue-{number:04}", JOBS // MANY_QUEUES)
         receiver.status, peaks = 500, []
         options = ("--notify", f"json://{receiver.place}", "--repeat", "1ms")
         with command(server, *options) as (watch, page):
@@ -287,19 +287,19 @@ def history(file: Path) -> bool:
 
 def rounds(path: str, wanted: int = SOME_ROUNDS) -> bool:
     """Measure many real rounds on a small server, where a stuck queue is replaced in every 20th."""
-    with bare.serving(path) as server, Link(server.address) as link, hook() as receiver:
-        link.call_all(waiting("mails", 3))
+    with bare.serving(path) as server, Link(server.address) as conn, hook() as receiver:
+        conn.call_all(waiting("mails", 3))
         options = ("--notify", f"json://{receiver.place}", "--heartbeat", receiver.url)
         files = [server.folder / "state" / name for name in ("state.json", "history.db")]
         with command(server, *options) as (watch, page):
             for done in range(20, wanted + 1, 20):
-                link.call_all(waiting(f"tenant-{done}", 3))
+                conn.call_all(waiting(f"tenant-{done}", 3))
                 wait_until(lambda n=done: receiver.beats >= n, "20 rounds", seconds=600, every=0.1)
-                link.call("DEL", *link.call("KEYS", "bull:tenant-*"))
+                conn.call("DEL", *conn.call("KEYS", "bull:tenant-*"))
                 visit(page)
                 if done % max(20, wanted // 200 * 20) == 0:
                     resident = megabytes(watch.pid, "VmRSS")
-                    stored = sum(one.stat().st_size for one in files) / 1e6
+                    stored = sum(file.stat().st_size for file in files) / 1e6
                     sizes = f"{resident:.1f} MB of memory, {stored:.2f} MB on disk"
                     print(f"watch: after {done:,} rounds {sizes}", flush=True)
             peak = megabytes(watch.pid)

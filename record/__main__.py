@@ -22,23 +22,23 @@ NICE = 10
 
 def main(words: Sequence[str]) -> int:
     """Run the requested batches. Return 1 if a batch on our configuration does not pass."""
-    asked = parse(words)
-    rows = [one for one in matrix.ROWS if not asked.server or str(one) in asked.server]
-    wanted = list(wanted_of(asked, rows))
-    if asked.worker:
-        return work(wanted)
-    if asked.fresh:
-        results.forget({batches.key(one) for one in wanted})
-    ended = 0 if asked.page else run_all(words, rows, wanted)
+    args = parse(words)
+    rows = [row for row in matrix.ROWS if not args.server or str(row) in args.server]
+    planned = list(wanted_of(args, rows))
+    if args.worker:
+        return work(planned)
+    if args.is_fresh:
+        results.forget({batches.key(request) for request in planned})
+    exit_code = 0 if args.page else run_all(words, rows, planned)
     page.write()
-    return ended
+    return exit_code
 
 
 def parse(words: Sequence[str]) -> argparse.Namespace:
     """Read the command line."""
     parser = argparse.ArgumentParser(prog="make drill-record")
     parser.add_argument("drills", nargs="*", help="drills; all of the record by default")
-    parser.add_argument("--server", action="append", choices=[str(one) for one in matrix.ROWS])
+    parser.add_argument("--server", action="append", choices=[str(row) for row in matrix.ROWS])
     parser.add_argument("--compare", action="store_true", help="the other configurations instead")
     parser.add_argument("--others", action="store_true", help="every other drill once instead")
     parser.add_argument("--configuration", action="append", choices=CONFIGURATIONS)
@@ -52,8 +52,8 @@ def wanted_of(asked: argparse.Namespace, rows: Sequence[Row]) -> Sequence[Wanted
     """Return the batches selected on the command line."""
     if asked.compare:
         names = asked.configuration or list(CONFIGURATIONS)
-        every = plan.comparison(asked.drills, names)
-        return [one for one in every if one.row in rows]
+        requests = plan.comparison(asked.drills, names)
+        return [request for request in requests if request.row in rows]
     if asked.others:
         return list(plan.others(asked.drills, rows, batches.local()))
     return list(plan.record(asked.drills, rows))
@@ -64,31 +64,33 @@ def run_all(words: Sequence[str], rows: Sequence[Row], wanted: Sequence[Wanted])
     for row in rows:
         if missing := row.missing():
             sys.stdout.write(f"{row}: not run: {missing}\n")
-    here = [row for row in rows if not row.missing() and any(one.row is row for one in wanted)]
+    here = [
+        row for row in rows if not row.missing() and any(request.row is row for request in wanted)
+    ]
     rest = [word for word in words if word != "--fresh"]
     start = ["nice", "-n", str(NICE), sys.executable, "-m", "record", "--worker", *rest]
     running = [subprocess.Popen([*start, "--server", str(row)], cwd=results.ROOT) for row in here]
     try:
-        return max((one.wait() for one in running), default=0)
+        return max((process.wait() for process in running), default=0)
     finally:
-        for one in running:
-            one.wait()  # after Ctrl-C, let each worker undo its faults
+        for process in running:
+            process.wait()  # after Ctrl-C, let each worker undo its faults
 
 
 def work(wanted: Sequence[Wanted]) -> int:
     """Run the unrecorded batches in order. Return 1 if any on our config does not pass."""
-    ended = 0
-    for one in wanted:
-        if batches.key(one) in {done.key for done in results.read()}:
+    exit_code = 0
+    for request in wanted:
+        if batches.key(request) in {recorded.key for recorded in results.read()}:
             continue
-        batch = batches.run(one)
-        if batches.is_a_trial(one, batch):
+        batch = batches.run(request)
+        if batches.is_a_trial(request, batch):
             results.append(batch)
         sys.stdout.write(f"{batches.line(batch)}\n")
         sys.stdout.flush()
         bad = bool(batch.reasons) and batch.configuration == DEPLOYMENT
-        ended = max(ended, int(bad))
-    return ended
+        exit_code = max(exit_code, int(bad))
+    return exit_code
 
 
 if __name__ == "__main__":

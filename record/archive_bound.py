@@ -32,25 +32,29 @@ def main(words: list[str]) -> int:
     accepted, refused = [], []
     with (
         tempfile.TemporaryDirectory() as folder,
-        start_server(Path(folder, "live"), *BOUNDED) as one,
+        start_server(Path(folder, "live"), *BOUNDED) as server,
     ):
-        place, away = Path(folder, "archive"), Path(folder, "away")
+        store_path, away = Path(folder, "archive"), Path(folder, "away")
         with (
-            archiving(one, open_store(place.as_uri()), every=EVERY, max_loss=MAX_LOSS) as archiver,
-            Link(Address(LOOPBACK, one.port)) as link,
+            archiving(
+                server, open_store(store_path.as_uri()), every=EVERY, max_loss=MAX_LOSS
+            ) as archiver,
+            Link(Address(LOOPBACK, server.port)) as conn,
         ):
             archiver.next(Followed)
-            write(link, while_accepted=False)
+            write(conn, while_accepted=False)
             for _trial in range(trials):
                 time.sleep(random.uniform(0, LONGEST))  # noqa: S311  any moment will do
-                wait_until_stored(one)
-                place.rename(away)
-                place.touch()
-                accepted.append(write(link, while_accepted=True))
-                place.unlink()
-                away.rename(place)
-                refused.append(write(link, while_accepted=False))
-    late, back = (f"{min(some):.1f} to {max(some):.1f} s" for some in (accepted, refused))
+                wait_until_stored(server)
+                store_path.rename(away)
+                store_path.touch()
+                accepted.append(write(conn, while_accepted=True))
+                store_path.unlink()
+                away.rename(store_path)
+                refused.append(write(conn, while_accepted=False))
+    late, back = (
+        f"{min(durations):.1f} to {max(durations):.1f} s" for durations in (accepted, refused)
+    )
     sys.stdout.write(
         f"{trials} trials: writes were refused {late} after the store had failed, and accepted "
         f"{back} after it was back\n"
@@ -58,10 +62,10 @@ def main(words: list[str]) -> int:
     return 0
 
 
-def write(link: Link, *, while_accepted: bool) -> float:
+def write(conn: Link, *, while_accepted: bool) -> float:
     """Write until the server starts or stops rejecting writes. Return the elapsed seconds."""
     begin = time.monotonic()
-    while (link.call("SET", "key", "value") == b"OK") == while_accepted:
+    while (conn.call("SET", "key", "value") == b"OK") == while_accepted:
         time.sleep(0.005)  # poll, because the server sends no notification
     return time.monotonic() - begin
 

@@ -43,18 +43,18 @@ def main(words: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m record.archive_loss")
     parser.add_argument("--trials", type=int, default=100)
     parser.add_argument("--every", default="1")
-    asked = parser.parse_args(words)
+    args = parser.parse_args(words)
     trials = []
-    for number in range(asked.trials):
+    for number in range(args.trials):
         with tempfile.TemporaryDirectory() as folder:
-            trials.append(trial(Path(folder), asked.every, "node" if number % 2 else "python"))
+            trials.append(trial(Path(folder), args.every, "node" if number % 2 else "python"))
         if sys.stderr.isatty():
             sys.stderr.write(f"{number + 1}: {trials[-1]}\n")
-    windows = sorted(one.window for one in trials)
+    windows = sorted(result.window for result in trials)
     middle, late = (windows[len(windows) * share // 100] for share in (50, 99))
     sys.stdout.write(
-        f"{len(trials)} trials, {sum(one.acknowledged for one in trials)} jobs acknowledged, "
-        f"{sum(one.lost for one in trials)} lost; the oldest was {middle:.2f} s old (p50), "
+        f"{len(trials)} trials, {sum(result.acknowledged for result in trials)} jobs acknowledged, "
+        f"{sum(result.lost for result in trials)} lost; the oldest was {middle:.2f} s old (p50), "
         f"{late:.2f} s (p99)\n"
     )
     return 0
@@ -77,8 +77,8 @@ def trial(folder: Path, every: str, language: str) -> Trial:
             archiver.kill()
             server.kill()
             killed = time.time_ns() // 1_000_000
-    with restored(store, "latest", folder / "back") as again:
-        account = loads.account(Address(LOOPBACK, again.port), log)
+    with restored(store, "latest", folder / "back") as restored_server:
+        account = loads.account(Address(LOOPBACK, restored_server.port), log)
     lost = [loss.entry.acknowledged_at for loss in ledger.losses(account)]
     return Trial(len(account.entries), len(lost), (killed - min(lost, default=killed)) / 1000)
 

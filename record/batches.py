@@ -57,10 +57,10 @@ def run(wanted: Wanted) -> Batch:
         modules=str(ROOT / "examples/bullmq"),
     )
     began = time.monotonic()
-    ended = drill_run.drill(
+    outcome = drill_run.drill(
         scenario, choices, seed=wanted.seed, rounds=wanted.rounds, folder=folder
     )
-    batch = of(wanted, scenario, ended, time.monotonic() - began)
+    batch = of(wanted, scenario, outcome, time.monotonic() - began)
     if batch.verdict is Verdict.PASS:
         shutil.rmtree(folder)
     elif batch.configuration == DEPLOYMENT:
@@ -74,7 +74,7 @@ def scenario_of(wanted: Wanted) -> Scenario:
     if not wanted.hurried or scenario.load is None:
         return scenario
     # A round that affects no jobs fails a short drill, but is only excluded from the count here.
-    figures = {name: one for name, one in scenario.expect.figures.items() if name != "unmet"}
+    figures = {name: limit for name, limit in scenario.expect.figures.items() if name != "unmet"}
     return msgspec.structs.replace(
         scenario,
         under_load=plan.UNDER_LOAD,
@@ -94,7 +94,7 @@ def is_a_trial(wanted: Wanted, batch: Batch) -> bool:
 def local() -> list[Scenario]:
     """Return the drills that can run without a cluster."""
     in_cluster = {Ability.DELETE_POD, Ability.NODE}
-    return [one for one in scenario_files.shipped() if not in_cluster & {*one.needs}]
+    return [scenario for scenario in scenario_files.shipped() if not in_cluster & {*scenario.needs}]
 
 
 def line(batch: Batch) -> str:
@@ -115,7 +115,7 @@ def of(wanted: Wanted, scenario: Scenario, ended: Outcome, seconds: float) -> Ba
         judged, _why = verdict.judge_loss(loss, timing)
         is_excused = judged is Verdict.PASS and verdict.may_be_lost(loss, scenario.expect.lost)
         (excused if is_excused else lost).append(loss)
-    every = [*lost, *excused]
+    all_losses = [*lost, *excused]
     return Batch(
         drill=wanted.drill,
         server=server_of(wanted),
@@ -129,7 +129,7 @@ def of(wanted: Wanted, scenario: Scenario, ended: Outcome, seconds: float) -> Ba
         rounds_excused=len(rounds_of(excused)),
         configuration=wanted.configuration,
         guarded=wanted.configuration == DEPLOYMENT,
-        oldest=max((one.age for one in every), default=None),
+        oldest=max((job.age for job in all_losses), default=None),
         duplicates={cause.value: n for cause, n in account.duplicates.items()} if account else {},
         figures={name: ended.figures[name] for name in sorted(ended.figures)},
         reasons=ended.reasons[:TOLD] if ended.verdict is not Verdict.PASS else (),
@@ -142,7 +142,7 @@ def of(wanted: Wanted, scenario: Scenario, ended: Outcome, seconds: float) -> Ba
 
 def rounds_of(losses: Sequence[LostJob]) -> set[int]:
     """Return the rounds that lost jobs, using 0 for losses without an associated fault."""
-    faults = (one.destroyed or one.kill for one in losses)
+    faults = (job.destroyed or job.kill for job in losses)
     return {fault.round if fault else 0 for fault in faults}
 
 
@@ -157,7 +157,7 @@ def commit() -> str:
     """Return the current commit, with a `+` suffix if the working tree is dirty."""
     git = ["git", "-C", str(ROOT), "describe", "--always", "--dirty=+", "--abbrev=10"]
     try:
-        told = subprocess.run(git, check=True, capture_output=True, text=True)
+        result = subprocess.run(git, check=True, capture_output=True, text=True)
     except (OSError, subprocess.CalledProcessError):
         return ""
-    return told.stdout.strip()
+    return result.stdout.strip()

@@ -60,76 +60,76 @@ def main(words: list[str]) -> int:
 
 def plan(seed: int) -> Iterator[Round]:
     """Yield the rounds of a seed."""
-    draw = random.Random(seed)  # noqa: S311  no secret
+    rng = random.Random(seed)  # noqa: S311  no secret
     kinds = [*traffic.ACCIDENTS, HEALTHY, HEALTHY]
-    draw.shuffle(kinds)
-    with_burst, with_kill = draw.randrange(len(kinds)), draw.sample(range(len(kinds)), KILLS)
+    rng.shuffle(kinds)
+    with_burst, with_kill = rng.randrange(len(kinds)), rng.sample(range(len(kinds)), KILLS)
     for number, kind in enumerate(kinds):
-        accident = draw.uniform(3, 6)
-        steps = [(accident + draw.uniform(0, 2), "end")]
+        accident = rng.uniform(3, 6)
+        steps = [(accident + rng.uniform(0, 2), "end")]
         if kind != HEALTHY:
             steps.append((accident, "accident"))
         if kind == "rollback":
-            steps.append((draw.uniform(0, accident - 1), "save"))
+            steps.append((rng.uniform(0, accident - 1), "save"))
         if number == with_burst:
-            steps.append((draw.uniform(0, accident), "burst"))
+            steps.append((rng.uniform(0, accident), "burst"))
         if number in with_kill:
-            kill = draw.uniform(0, accident + 1)
-            steps += [(kill, "kill"), (kill + draw.uniform(0, 2), "start")]
-        bulk = draw.choice(BULKS) if number == with_burst else 0
-        yield Round(kind, draw.choice(traffic.QUEUES[1:]), draw.choice(RATES), bulk, sorted(steps))
+            kill = rng.uniform(0, accident + 1)
+            steps += [(kill, "kill"), (kill + rng.uniform(0, 2), "start")]
+        bulk = rng.choice(BULKS) if number == with_burst else 0
+        yield Round(kind, rng.choice(traffic.QUEUES[1:]), rng.choice(RATES), bulk, sorted(steps))
 
 
 def trial(seed: int, package: str) -> int:
     """Play the rounds of a seed on one server and one store; return the number of faults."""
     ledger, faults = Ledger(), 0
-    with traffic.site(package) as site:
-        site.open_queues()
-        site.start_archiver()
+    with traffic.site(package) as backup_env:
+        backup_env.open_queues()
+        backup_env.start_archiver()
         for planned in plan(seed):
             _print(f"{package} {seed}: {planned}")
-            for fault in judge(site, ledger, play(site, planned)):
+            for fault in judge(backup_env, ledger, play(backup_env, planned)):
                 _print(f"  FAULT: {fault}")
                 faults += 1
     _print(f"{package} {seed}: {len(ledger.entries):,} jobs, {faults} faults")
     return faults
 
 
-def play(site: Site, planned: Round) -> Accident | None:
+def play(backup_env: Site, planned: Round) -> Accident | None:
     """Start the traffic of a round, and take its steps."""
-    site.app("produce", planned.rate, traffic.MIX)
+    backup_env.app("produce", planned.rate, traffic.MIX)
     accident, elapsed = None, 0.0
     for seconds, step in planned.steps:
         clock.sleep(seconds - elapsed)
         elapsed = seconds
         match step:
             case "accident":
-                accident = site.cause(planned.kind, planned.queue)
+                accident = backup_env.cause(planned.kind, planned.queue)
             case "save":
-                site.save()
+                backup_env.save()
             case "burst":
-                site.app("burst", "mails", BURST, planned.bulk)
+                backup_env.app("burst", "mails", BURST, planned.bulk)
             case "kill":
-                site.kill_archiver()
+                backup_env.kill_archiver()
             case "start":
-                site.start_archiver()
+                backup_env.start_archiver()
     return accident
 
 
-def judge(site: Site, ledger: Ledger, accident: Accident | None) -> Iterator[str]:
+def judge(backup_env: Site, ledger: Ledger, accident: Accident | None) -> Iterator[str]:
     """Restore under light traffic, account for every job, and yield the faults."""
-    site.app("produce", min(RATES), traffic.MIX)
-    restores = site.restore()
-    site.app("stop")
-    lost, repeated = ledger.account(site.app("settle"), accident)
+    backup_env.app("produce", min(RATES), traffic.MIX)
+    restores = backup_env.restore()
+    backup_env.app("stop")
+    lost, repeated = ledger.account(backup_env.app("settle"), accident)
     yield from (f"a restore failed: {result['error']}" for result in restores if "error" in result)
-    yield from (f"status still fails: {problem}" for problem in site.status()["problems"])
+    yield from (f"status still fails: {problem}" for problem in backup_env.status()["problems"])
     if restores and accident is None:
         yield f"healthy traffic was taken for a loss: {restores[0]}"
     _print(f"  restored: {[result.get('jobs') for result in restores]}")
     for outcome, jobs in (("lost", lost), ("repeated", repeated)):
         earlier = [job for job in jobs if not _is_recent(job, accident)]
-        outside = [job for job in earlier if not job.is_in(site.gaps)]
+        outside = [job for job in earlier if not job.is_in(backup_env.gaps)]
         recent, in_gaps = len(jobs) - len(earlier), len(earlier) - len(outside)
         _print(f"  {outcome}: {recent:,} of the last second, {in_gaps:,} in recorded gaps")
         if outside:

@@ -17,12 +17,12 @@ def render(page: str, batches: Sequence[Batch]) -> str:
     Raises:
         ValueError: It lacks a pair of markers.
     """
-    ours = [one for one in batches if one.configuration == DEPLOYMENT and one.guarded]
+    ours = [batch for batch in batches if batch.configuration == DEPLOYMENT and batch.guarded]
     names = {many.drill for many in plan.RECORD}
-    many = [one for one in ours if one.drill in names and is_of_the_record(one)]
-    failovers = [one for one in ours if one.drill.startswith("failover")]
-    others = [one for one in ours if one.drill not in names and one not in failovers]
-    compared = [one for one in batches if is_compared(one)]
+    many = [batch for batch in ours if batch.drill in names and is_of_the_record(batch)]
+    failovers = [batch for batch in ours if batch.drill.startswith("failover")]
+    others = [batch for batch in ours if batch.drill not in names and batch not in failovers]
+    compared = [batch for batch in batches if is_compared(batch)]
     page = between(page, "record", tables.summary_rows(many, tables.RECORD_COLUMNS))
     page = between(page, "failovers", tables.summary_rows(failovers, tables.FAILOVER_COLUMNS))
     page = between(page, "others", tables.summary_rows(others, tables.OTHER_COLUMNS))
@@ -50,9 +50,9 @@ def between(page: str, name: str, lines: Sequence[str]) -> str:
         ValueError: The page lacks them.
     """
     begin, end = f"<!-- {name}:begin -->\n", f"<!-- {name}:end -->"
-    before, found, rest = page.partition(begin)
-    _old, also, after = rest.partition(end)
-    if not found or not also:
+    before, begin_marker, rest = page.partition(begin)
+    _old, end_marker, after = rest.partition(end)
+    if not begin_marker or not end_marker:
         raise ValueError(f"no {begin.strip()} … {end} in the page")
     return before + begin + "".join(f"{line}\n" for line in lines) + end + after
 
@@ -72,11 +72,14 @@ def reasons(batches: Sequence[Batch]) -> list[str]:
 
 def host_line(batches: Sequence[Batch]) -> str:
     """Describe the dates, host and server versions of the recorded batches."""
-    hosts = [one.host for one in batches if one.host]
+    hosts = [batch.host for batch in batches if batch.host]
     if not hosts:
         return "Nothing is on record yet."
-    loads, days = [one.load for one in hosts], sorted({one.day for one in batches if one.day})
-    servers = ", ".join(sorted({one.server for one in batches}))
+    loads, days = (
+        [entry.load for entry in hosts],
+        sorted({entry.day for entry in batches if entry.day}),
+    )
+    servers = ", ".join(sorted({batch.server for batch in batches}))
     return (
         f"Taken {days[0]} to {days[-1]} on {hosts[0].cpus} cores ({hosts[0].machine}), at load "
         f"averages of {min(loads):.1f} to {max(loads):.1f}, with {servers}."

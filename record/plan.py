@@ -55,33 +55,33 @@ COMPARED_ON = "redis-8.0"
 
 def record(drills: Sequence[str], rows: Sequence[Row]) -> Iterator[Wanted]:
     """Yield the main batches, interleaving drills and servers so that they progress evenly."""
-    every = [
-        (seed / many.batches, many, seed)
-        for many in RECORD
-        if not drills or many.drill in drills
-        for seed in range(1, many.batches + 1)
+    entries = [
+        (seed / series.batches, series, seed)
+        for series in RECORD
+        if not drills or series.drill in drills
+        for seed in range(1, series.batches + 1)
     ]
-    for _share, many, seed in sorted(every, key=lambda one: one[0]):
+    for _share, series, seed in sorted(entries, key=lambda entry: entry[0]):
         for row in rows:
-            yield Wanted(many.drill, row, seed, many.rounds, hurried=True)
+            yield Wanted(series.drill, row, seed, series.rounds, hurried=True)
 
 
 def comparison(drills: Sequence[str], configurations: Sequence[str]) -> Iterator[Wanted]:
     """Yield the batches of the comparison."""
-    (row,) = (one for one in matrix.ROWS if str(one) == COMPARED_ON)
-    for many in COMPARED:
-        if drills and many.drill not in drills:
+    (row,) = (row for row in matrix.ROWS if str(row) == COMPARED_ON)
+    for series in COMPARED:
+        if drills and series.drill not in drills:
             continue
         for configuration in configurations:
-            yield Wanted(many.drill, row, 1, many.rounds, configuration)
+            yield Wanted(series.drill, row, 1, series.rounds, configuration)
 
 
 def others(
     drills: Sequence[str], rows: Sequence[Row], scenarios: Iterable[Scenario]
 ) -> Iterator[Wanted]:
     """Yield one batch for each remaining drill, with its default number of rounds."""
-    known = {many.drill for many in RECORD}
-    for one in scenarios:
-        if one.name not in known and (not drills or one.name in drills):
+    known = {series.drill for series in RECORD}
+    for scenario in scenarios:
+        if scenario.name not in known and (not drills or scenario.name in drills):
             for row in rows:
-                yield Wanted(one.name, row, 1, one.rounds)
+                yield Wanted(scenario.name, row, 1, scenario.rounds)

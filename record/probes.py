@@ -46,24 +46,24 @@ COLUMNS = ("configuration", "what failed", "reply to PING", "`redis-cli ping` ex
 
 def main(release: str) -> None:
     """Print the table."""
-    (row,) = (one for one in matrix.ROWS if str(one) == release)
+    (row,) = (row for row in matrix.ROWS if str(row) == release)
     rows = [probed(name, row.server) for name in CONFIGURATIONS]
     sys.stdout.write("".join(f"{line}\n" for line in tables.table(COLUMNS, rows)))
 
 
 def probed(name: str, server: str) -> tuple[str, ...]:
     """Make the server of a configuration refuse writes; return what its probe sees."""
-    with tempfile.TemporaryDirectory() as place:
-        folder = Path(place)
+    with tempfile.TemporaryDirectory() as temp_dir:
+        folder = Path(temp_dir)
         guarded = name == DEPLOYMENT
         plan = RigPlan(server, guarded=guarded, settings=CONFIGURATIONS[name], preload=True)
         with Journal(folder) as journal, Rig(plan, folder / "rig", journal) as rig:
             rig.start()
             failed = fail(rig)
             reply = rig.call("PING")
-            words = reply.text.split()[0] if isinstance(reply, ErrorReply) else "PONG"
-            exits = ping_status(rig.address.port)
-    return name, failed, words, str(exits), told(PROBES[name], words, exits)
+            reply_code = reply.text.split()[0] if isinstance(reply, ErrorReply) else "PONG"
+            exit_code = ping_status(rig.address.port)
+    return name, failed, reply_code, str(exit_code), told(PROBES[name], reply_code, exit_code)
 
 
 def fail(rig: Rig) -> str:
@@ -75,7 +75,7 @@ def fail(rig: Rig) -> str:
     if rig.info().get("aof_enabled") == "1":
         if rig.shim is None:
             raise ValueError("no shim")
-        rig.shim.fail(1 << 20)
+        rig.shim.fail_next_fsyncs(1 << 20)
         failed = "an fsync"
     else:
         shutil.rmtree(rig.data)
@@ -92,7 +92,7 @@ def ping_status(port: int) -> int:
     return subprocess.run(command, capture_output=True, check=False).returncode
 
 
-def told(probe: Probe, words: str, exits: int) -> str:
+def told(probe: Probe, words: str, exit_code: int) -> str:
     """Describe how the probe interprets the reply and exit code."""
     match probe:
         case Probe.REPLY:
@@ -101,7 +101,7 @@ def told(probe: Probe, words: str, exits: int) -> str:
             alive = words in {"PONG", "LOADING"}
             return "sees nothing" if alive else "dead: started again, unsaved writes are lost"
         case Probe.EXIT_STATUS:
-            return "sees nothing" if exits == 0 else "dead: started again"
+            return "sees nothing" if exit_code == 0 else "dead: started again"
         case Probe.NONE:
             return "there is none"
 

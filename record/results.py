@@ -79,14 +79,14 @@ def encode(batch: Batch) -> bytes:
 
 def decode(lines: Iterable[bytes]) -> list[Batch]:
     """Parse batches, keeping the last for each key and skipping truncated lines."""
-    found: dict[tuple[object, ...], Batch] = {}
+    batches: dict[tuple[object, ...], Batch] = {}
     for line in lines:
         try:
             batch = _DECODER.decode(line)
         except (msgspec.DecodeError, UnicodeDecodeError):
             continue
-        found[batch.key] = batch
-    return list(found.values())
+        batches[batch.key] = batch
+    return list(batches.values())
 
 
 def read(path: Path = RESULTS) -> list[Batch]:

@@ -55,8 +55,8 @@ def percent(share: float) -> str:
     digits = 2 if share < 0.1 else 1  # noqa: PLR2004  below 10 %
     step = 10**-digits
     steps = share * 100 / step
-    whole = int(steps) + (steps > int(steps))
-    return f"{whole * step:.{digits}f}%"
+    rounded_steps = int(steps) + (steps > int(steps))
+    return f"{rounded_steps * step:.{digits}f}%"
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
@@ -91,12 +91,12 @@ def release_of(server: str) -> str:
 
 
 def _bound(group: Sequence[Batch]) -> str:
-    lost, rounds = sum(one.rounds_lost for one in group), sum(one.met for one in group)
+    lost, rounds = sum(batch.rounds_lost for batch in group), sum(batch.met for batch in group)
     return percent(upper_bound(lost, rounds))
 
 
 def _downtime(group: Sequence[Batch]) -> str:
-    seconds = [value for one in group if (value := one.figures.get("downtime")) is not None]
+    seconds = [value for batch in group if (value := batch.figures.get("downtime")) is not None]
     return f"{max(seconds):.1f}s" if seconds else "unknown"
 
 
@@ -112,14 +112,14 @@ def _verdicts(group: Sequence[Batch]) -> str:
 Cell = Callable[[Sequence[Batch]], str]
 
 CELLS: Mapping[str, Cell] = {
-    "servers": lambda group: ", ".join(sorted({release_of(one.server) for one in group})),
-    "rounds": lambda group: f"{sum(one.met for one in group):,}",
-    "acknowledged": lambda group: f"{sum(one.acknowledged for one in group):,}",
-    "LOST": lambda group: f"{sum(one.lost for one in group):,}",
+    "servers": lambda group: ", ".join(sorted({release_of(batch.server) for batch in group})),
+    "rounds": lambda group: f"{sum(batch.met for batch in group):,}",
+    "acknowledged": lambda group: f"{sum(batch.acknowledged for batch in group):,}",
+    "LOST": lambda group: f"{sum(batch.lost for batch in group):,}",
     "95% bound": _bound,
-    "excused": lambda group: f"{sum(one.excused for one in group):,}",
+    "excused": lambda group: f"{sum(batch.excused for batch in group):,}",
     "oldest": _oldest,
-    "duplicates": lambda group: f"{sum(sum(one.duplicates.values()) for one in group):,}",
+    "duplicates": lambda group: f"{sum(sum(batch.duplicates.values()) for batch in group):,}",
     "downtime": _downtime,
     "verdicts": _verdicts,
 }

@@ -95,11 +95,13 @@ def departures() -> bool:
             phases.append([notice for view in watch_for(watcher, seconds) for notice in view.told])
     right = 0
     for queue, alarm in DEPARTURES.items():
-        name, words = alarm or ("", "")
-        begun, ended = ([one for one in told if one.finding.queue == queue] for told in phases)
+        name, evidence = alarm or ("", "")
+        begun, ended = (
+            [notice for notice in notices if notice.finding.queue == queue] for notices in phases
+        )
         kinds = [(notice.kind, notice.finding.id) for notice in (*begun, *ended)]
         is_once = kinds == [("problem", name), ("resolved", name)] and len(begun) == 1
-        if is_once and words in begun[0].finding.seen if alarm else not kinds:
+        if is_once and evidence in begun[0].finding.seen if alarm else not kinds:
             right += 1
         else:
             print(f"wrong: {queue}: {kinds}")
@@ -111,12 +113,12 @@ def healthy(minutes: int = 60, every: int = 60) -> bool:
     """Watch a healthy application, and return whether it caused no notifications."""
     with watching(SUPPORT / "application.mjs", every, EXPECTED) as (watcher, _app):
         views = watch_for(watcher, 60 * minutes)
-    told = sum(len(view.told) for view in views)
+    notice_count = sum(len(view.told) for view in views)
     totals = [activity.total for activity in views[-1].activity.values()]
     jobs = sum(total.completed + total.failed for total in totals)
-    print(f"{told} notices in {len(views):,} rounds, {minutes} minutes and {jobs:,} jobs")
+    print(f"{notice_count} notices in {len(views):,} rounds, {minutes} minutes and {jobs:,} jobs")
     print(f"commands of each round, for {len(totals)} queues:", *(view.commands for view in views))
-    return not told
+    return not notice_count
 
 
 if __name__ == "__main__":

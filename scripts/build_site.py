@@ -65,8 +65,8 @@ def indent_lists(markdown: str) -> Iterator[str]:
 def convert_fence(block: str) -> str:
     """Drop the test options of a code block, and let its copy button copy only the commands."""
     opening, _, body = block.partition("\n")
-    indent, _, words = opening.partition("```")
-    language = words.partition(" ")[0]
+    indent, _, info_string = opening.partition("```")
+    language = info_string.partition(" ")[0]
     commands = re.findall(rf"(?m)^{indent}\$ (.*)", body)
     if language != "console" or not commands:
         return f"{indent}```{language}\n{body}"

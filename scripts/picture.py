@@ -31,15 +31,15 @@ def seen_on_a_terminal(*arguments: str, width: int = WIDTH) -> str:
         command, stdout=follower, stderr=subprocess.DEVNULL, env=environ
     ) as process:
         os.close(follower)
-        printed = b""
+        output = b""
         try:
             while part := os.read(leader, 4096):
-                printed += part
+                output += part
         except OSError:  # raised on Linux when the other end of the terminal is closed
             pass
         process.wait()
     os.close(leader)
-    return printed.decode().replace("\r\n", "\n")
+    return output.decode().replace("\r\n", "\n")
 
 
 def verify_a_stock_server() -> str:
@@ -59,10 +59,10 @@ def verify_a_stock_server() -> str:
         assert process.stdout is not None  # noqa: S101  it is a pipe
         next(line for line in process.stdout if "Ready to accept connections" in line)
         try:
-            shown = seen_on_a_terminal("verify", f"redis://127.0.0.1:{port}")
+            output = seen_on_a_terminal("verify", f"redis://127.0.0.1:{port}")
         finally:
             process.terminate()
-    return shown.replace(f":{port}", ":6379")
+    return output.replace(f":{port}", ":6379")
 
 
 async def diagnose_an_application(url: str) -> str:
@@ -92,13 +92,13 @@ def draw_doctor() -> str:
         assert server.stdout is not None  # noqa: S101  it is a pipe
         try:
             next(line for line in server.stdout if "Redis is running" in line)
-            shown = asyncio.run(diagnose_an_application(f"redis://127.0.0.1:{port}"))
+            output = asyncio.run(diagnose_an_application(f"redis://127.0.0.1:{port}"))
         finally:
             server.terminate()
             server.communicate()
     # The picture ends with the fix, so that it fits on the README's first screen.
-    end = shown.index("\n", shown.index("Fix:"))
-    return as_svg("doctor", f"{shown[:end]}\n  …", README_WIDTH)
+    end = output.index("\n", output.index("Fix:"))
+    return as_svg("doctor", f"{output[:end]}\n  …", README_WIDTH)
 
 
 def draw() -> str:
@@ -106,11 +106,11 @@ def draw() -> str:
     return as_svg("verify", verify_a_stock_server(), WIDTH)
 
 
-def as_svg(command: str, shown: str, width: int) -> str:
+def as_svg(command: str, output: str, width: int) -> str:
     """Return an SVG of a terminal with a command and its output."""
     console = Console(record=True, width=width + 4, file=io.StringIO(), force_terminal=True)
     console.print(
-        Text.from_ansi(f"$ sturdis {command} redis://127.0.0.1:6379\n{shown}"), soft_wrap=True
+        Text.from_ansi(f"$ sturdis {command} redis://127.0.0.1:6379\n{output}"), soft_wrap=True
     )
     svg = console.export_svg(title=f"sturdis {command}")
     svg = re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL)  # avoid loading external fonts

@@ -51,7 +51,7 @@ def _paragraph(text: str) -> str:
 
 
 def _rows(options: Iterable[click.Parameter], ctx: click.Context) -> list[Row]:
-    rows = (help_row(one, ctx) for one in options if isinstance(one, click.Option))
+    rows = (help_row(param, ctx) for param in options if isinstance(param, click.Option))
     return [row for row in rows if row]
 
 
@@ -63,8 +63,8 @@ def commands() -> Iterator[str]:
     """Yield the blocks of commands.md: an index, the shared options, then every command."""
     root = click.Context(main.group, info_name="sturdis")
     yield "\n".join(
-        f"- **{task}:** {', '.join(f'[{verb}](#{verb})' for verb in verbs)}"
-        for task, verbs in main.GROUPS.items()
+        f"- **{task}:** {', '.join(f'[{subcommand}](#{subcommand})' for subcommand in subcommands)}"
+        for task, subcommands in main.GROUPS.items()
     )
     common = click.command(dry_run_option(yes_option(json_option(lambda: None)))).params
     common.append(debug.option())
@@ -73,10 +73,10 @@ def commands() -> Iterator[str]:
     yield from map(_wrap, targets.ABOUT_TARGETS.split("\n\n"))
     yield "\n".join(map(_item, _rows(targets.shared_options(), root)))
     described = dict.fromkeys(_rows([*common, *targets.shared_options()], root), "")
-    for verb in main.VERBS:
-        command = main.group.get_command(root, verb)
-        yield f"## {verb}"
-        yield from _command(click.Context(command, root, info_name=verb), described)
+    for subcommand in main.VERBS:
+        command = main.group.get_command(root, subcommand)
+        yield f"## {subcommand}"
+        yield from _command(click.Context(command, root, info_name=subcommand), described)
 
 
 def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
@@ -90,9 +90,9 @@ def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
     if isinstance(command, click.Group):
         yield from text
         for name in command.list_commands(ctx):
-            below = click.Context(command.get_command(ctx, name), ctx, info_name=name)
+            child_ctx = click.Context(command.get_command(ctx, name), ctx, info_name=name)
             yield f"### {ctx.info_name} {name}"
-            yield from _command(below, described)
+            yield from _command(child_ctx, described)
         return
     path = ctx.command_path.removeprefix("sturdis ")
     yield f"    {_synopsis(ctx, described)}"
@@ -108,7 +108,8 @@ def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
         elif described[row]:
             items.append(_item(row))
     items += [
-        _wrap(f"- {', '.join(names)}: as for `{at}`.", "  ") for at, names in repeated.items()
+        _wrap(f"- {', '.join(names)}: as for `{command_path}`.", "  ")
+        for command_path, names in repeated.items()
     ]
     if items:
         yield "\n".join(items)
@@ -117,13 +118,15 @@ def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
 def _synopsis(ctx: click.Context, described: dict[Row, str]) -> str:
     """Return the usage line, with those shared options that not every command takes."""
     implied = {"--json", "--target", "--namespace", "--env"}
-    if any(isinstance(one, SharedOption) and "--tls-ca" in one.opts for one in ctx.command.params):
+    if any(
+        isinstance(param, SharedOption) and "--tls-ca" in param.opts for param in ctx.command.params
+    ):
         implied |= {"--password-file", "--tls-ca", "--tls-cert", "--tls-key", "--master-name"}
         implied |= {"--tls-server-name", "--tls-insecure"}
     shared = [
-        f"[{one.opts[0]}]"
-        for one in ctx.command.params
-        if described.get(help_row(one, ctx)) == "" and not implied & set(one.opts)
+        f"[{param.opts[0]}]"
+        for param in ctx.command.params
+        if described.get(help_row(param, ctx)) == "" and not implied & set(param.opts)
     ]
     _options, *arguments = ctx.command.collect_usage_pieces(ctx)
     return " ".join((ctx.command_path, *shared, *arguments))
@@ -148,13 +151,13 @@ def _metric(metric: samples.Metric) -> str:
 
 def metrics() -> Iterator[str]:
     """Yield the blocks of metrics.md: our metrics in full, and redis_exporter's by name."""
-    for title, own in (("Queues", samples.QUEUE_METRICS), ("Backup", archive.METRICS)):
+    for title, group in (("Queues", samples.QUEUE_METRICS), ("Backup", archive.METRICS)):
         yield f"### {title}"
-        rows = (f"| {_metric(one)} | {one.kind} | {one.help} |" for one in own)
+        rows = (f"| {_metric(metric)} | {metric.kind} | {metric.help} |" for metric in group)
         yield "\n".join(("| metric | type | meaning |", "| --- | --- | --- |", *rows))
     yield "### Server"
     for kind in ("gauge", "counter"):
-        names = ", ".join(_metric(one) for one in server.METRICS if one.kind == kind)
+        names = ", ".join(_metric(metric) for metric in server.METRICS if metric.kind == kind)
         yield _wrap(f"**{kind.title()}s:** {names}.")
 
 

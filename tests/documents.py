@@ -86,16 +86,16 @@ class Example:
 
 def examples(path: Path) -> list[Example]:
     """Read the examples of a document, in order."""
-    found = []
+    results = []
     for block in _BLOCK.finditer(path.read_text()):
         if block["options"] is not None:
-            found += _hidden_server(block["options"])
+            results += _hidden_server(block["options"])
         elif block["opening"] in {"```console", "<!-- test"}:
-            words, hidden = frozenset(block["words"].split()), block["opening"] != "```console"
+            tags, hidden = frozenset(block["words"].split()), block["opening"] != "```console"
             for part in re.split(r"(?m)^\$ ", block["body"])[1:]:
                 command, _, printed = part.partition("\n")
-                found.append(Example(command, printed.rstrip("\n"), words, hidden))
-    return found
+                results.append(Example(command, printed.rstrip("\n"), tags, hidden))
+    return results
 
 
 def _hidden_server(options: str) -> list[Example]:
@@ -206,7 +206,9 @@ class Shell:
             return
         else:
             printed = _bash(command, self.folder, self.environ).stdout
-        printed = _replace_ports(printed, {real: shown for shown, real in self.ports.items()})
+        printed = _replace_ports(
+            printed, {real: documented for documented, real in self.ports.items()}
+        )
         assert matches(printed, example.printed), f"$ {example.command}\n{printed}"
 
     def _succeed(self, command: str) -> str:

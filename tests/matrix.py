@@ -72,9 +72,9 @@ class Row:
         path = self.find()
         if path is None:
             return f"no {self.name} ({self.had_by})"
-        found = binaries.inspect(path)
-        right = (found.product, found.version[:2]) == (self.product, self.release)
-        return "" if right else f"{path} is {found}, not {self.name}"
+        binary = binaries.inspect(path)
+        right = (binary.product, binary.version[:2]) == (self.product, self.release)
+        return "" if right else f"{path} is {binary}, not {self.name}"
 
 
 def _of_trixie() -> str | None:

@@ -18,7 +18,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @pytest.fixture
-def tell(
+def report_metrics(
     request: pytest.FixtureRequest, record_property: Callable[[str, object], None]
 ) -> Callable[[Iterable[str]], None]:
     """Return a function that keeps lines for `--figures`, below the test's name."""

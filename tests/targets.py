@@ -35,9 +35,9 @@ def table() -> dict[tuple[str, str], str]:
     lines = re.findall(r"(?m)^\| (.*) \|$", section.partition("\n## ")[0])
     (_, *kinds), _rule, *rows = (line.split(" | ") for line in lines)
     return {
-        (verb, kind): cell.strip("`")
+        (subcommand, kind): cell.strip("`")
         for verbs, *cells in rows
-        for verb in re.findall(r"`([^`]+)`", verbs)
+        for subcommand in re.findall(r"`([^`]+)`", verbs)
         for kind, cell in zip(kinds, cells, strict=True)
     }
 
@@ -47,10 +47,10 @@ class RefusedError(Exception):
 
 
 def parsed(line):
-    found = json.loads(line)
-    if isinstance(found, dict) and isinstance(found.get("error"), dict):
-        raise RefusedError(found["error"]["code"], found["error"])
-    return found
+    output = json.loads(line)
+    if isinstance(output, dict) and isinstance(output.get("error"), dict):
+        raise RefusedError(output["error"]["code"], output["error"])
+    return output
 
 
 @dataclass
@@ -64,9 +64,9 @@ class Site:
     environ: Mapping[str, str]
     folder: Path
 
-    def call(self, queue, *words):
-        with Link(self.homes[queue]) as link:
-            return link.call(*words)
+    def call(self, queue, *args):
+        with Link(self.homes[queue]) as conn:
+            return conn.call(*args)
 
     def fill(self):
         """Give each queue a waiting, a delayed, a failed and a completed job, as BullMQ 6 does."""
@@ -89,22 +89,22 @@ class Site:
         command = "LLEN" if state == "wait" else "ZCARD"
         return [self.call(queue, command, f"bull:{queue}:{state}") for queue in QUEUES]
 
-    def ask(self, verb, *words, place=None):
+    def ask(self, verb, *args, place=None):
         """Run a subcommand, and return its JSON output and stderr.
 
         Raises:
             RefusedError: It ended with an error.
         """
-        named = self.words if place is None else place
-        done = sturdis(*verb.split(), *named, "--json", *map(str, words), env=self.environ)
-        assert done.stdout, done.stderr
-        return parsed(done.stdout.splitlines()[-1]), done.stderr
+        target_args = self.words if place is None else place
+        result = sturdis(*verb.split(), *target_args, "--json", *map(str, args), env=self.environ)
+        assert result.stdout, result.stderr
+        return parsed(result.stdout.splitlines()[-1]), result.stderr
 
     @contextlib.contextmanager
-    def started(self, verb, *words):
+    def started(self, verb, *args):
         """Run a verb until the block ends; yield its lines of JSON."""
         reading, writing = os.pipe()
-        arguments = (*verb.split(), *self.words, "--json", *words)
+        arguments = (*verb.split(), *self.words, "--json", *args)
         with os.fdopen(reading) as output, (self.folder / "stderr").open("w") as errors:
             process = preloaded.Process(arguments, stdout=writing, stderr=errors, env=self.environ)
             os.close(writing)
@@ -114,109 +114,121 @@ class Site:
                 process.send_signal(signal.SIGINT)
                 process.wait()
 
-    def change(self, verb, *words):
+    def change(self, verb, *args):
         """Run a subcommand, and assert that it prints where the server address came from."""
-        _found, said = self.ask(verb, *words)
-        assert re.search(r"\(from (the command line|--context)\)", said), said
+        _output, stderr = self.ask(verb, *args)
+        assert re.search(r"\(from (the command line|--context)\)", stderr), stderr
 
 
-def names_both(verb, *words):
-    def check(site):
-        found, _said = site.ask(verb, *words)
-        assert all(queue in json.dumps(found) for queue in QUEUES), found
+def names_both(verb, *args):
+    def check(target_env):
+        output, _stderr = target_env.ask(verb, *args)
+        assert all(queue in json.dumps(output) for queue in QUEUES), output
 
     return check
 
 
-def verify(site):
-    site.call("{b}", "CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+def verify(target_env):
+    target_env.call("{b}", "CONFIG", "SET", "maxmemory-policy", "volatile-lru")
     try:
-        found, _said = site.ask("verify")
+        output, _stderr = target_env.ask("verify")
     finally:
-        site.call("{b}", "CONFIG", "SET", "maxmemory-policy", "noeviction")
-    assert "fail" in {one["verdict"] for one in found["checks"] if one["id"] == "memory.policy"}
+        target_env.call("{b}", "CONFIG", "SET", "maxmemory-policy", "noeviction")
+    assert "fail" in {
+        entry["verdict"] for entry in output["checks"] if entry["id"] == "memory.policy"
+    }
 
 
 def mends(flag):
-    return lambda site: site.ask("doctor", flag, "--yes")
+    return lambda target_env: target_env.ask("doctor", flag, "--yes")
 
 
-def show(site):
+def show(target_env):
     for queue in QUEUES:
-        assert site.ask("queues show", queue)[0]["queue"] == queue
+        assert target_env.ask("queues show", queue)[0]["queue"] == queue
 
 
-def find(site):
+def find(target_env):
     for queue in QUEUES:
-        assert len(site.ask("queues find", queue)[0]["jobs"]) == 4
+        assert len(target_env.ask("queues find", queue)[0]["jobs"]) == 4
 
 
-def export(site):
-    saved, _said = site.ask("queues export", "--output", site.folder / "all")
+def export(target_env):
+    saved, _stderr = target_env.ask("queues export", "--output", target_env.folder / "all")
     assert len(saved["queues"]) == len(QUEUES)
     assert saved["coverage"]["complete"]
 
 
-def empties(task, state, *words):
-    def check(site):
+def empties(task, state, *args):
+    def check(target_env):
         for queue in QUEUES:
-            site.change(f"queues {task}", queue, *words, "--yes")
-        assert site.count(state) == [0, 0]
+            target_env.change(f"queues {task}", queue, *args, "--yes")
+        assert target_env.count(state) == [0, 0]
 
     return check
 
 
-def clean_and_restore(site):
-    site.change("queues clean", "--keep", "1h", "--export", site.folder / "jobs", "--yes")
-    assert site.count("completed") == [0, 0]
-    site.change("queues restore", site.folder / "jobs", "--yes")
-    assert site.count("completed") == [1, 1]
+def clean_and_restore(target_env):
+    target_env.change(
+        "queues clean", "--keep", "1h", "--export", target_env.folder / "jobs", "--yes"
+    )
+    assert target_env.count("completed") == [0, 0]
+    target_env.change("queues restore", target_env.folder / "jobs", "--yes")
+    assert target_env.count("completed") == [1, 1]
 
 
-def check_and_repair(site):
+def check_and_repair(target_env):
     for queue in QUEUES:
-        site.call(queue, "XADD", f"bull:{queue}:events", "*", "event", "x", "jobId", "removed")
-        site.call(queue, "RPUSH", f"bull:{queue}:removed:logs", "a line")
-    found, _said = site.ask("queues check")
-    leaks = [one["queue"] for one in found["problems"] if one["kind"] == "leak.parts"]
+        target_env.call(
+            queue, "XADD", f"bull:{queue}:events", "*", "event", "x", "jobId", "removed"
+        )
+        target_env.call(queue, "RPUSH", f"bull:{queue}:removed:logs", "a line")
+    output, _stderr = target_env.ask("queues check")
+    leaks = [entry["queue"] for entry in output["problems"] if entry["kind"] == "leak.parts"]
     assert sorted(leaks) == sorted(QUEUES)
-    site.change("queues repair", "--no-export", "--yes")
-    assert not any(site.call(queue, "EXISTS", f"bull:{queue}:removed:logs") for queue in QUEUES)
+    target_env.change("queues repair", "--no-export", "--yes")
+    assert not any(
+        target_env.call(queue, "EXISTS", f"bull:{queue}:removed:logs") for queue in QUEUES
+    )
 
 
-def pause_and_resume(site):
+def pause_and_resume(target_env):
     for task, paused in (("pause", 1), ("resume", 0)):
         for queue in QUEUES:
-            site.change(f"queues {task}", queue)
-            assert site.call(queue, "HEXISTS", f"bull:{queue}:meta", "paused") == paused
+            target_env.change(f"queues {task}", queue)
+            assert target_env.call(queue, "HEXISTS", f"bull:{queue}:meta", "paused") == paused
 
 
-def probe(site):
-    found, _said = site.ask("probe", *QUEUES, "--seconds", "1s")
-    assert json.dumps(found).count('"stuck"') >= len(QUEUES), found
+def probe(target_env):
+    output, _stderr = target_env.ask("probe", *QUEUES, "--seconds", "1s")
+    assert json.dumps(output).count('"stuck"') >= len(QUEUES), output
 
 
-def watch(site):
-    with site.started("watch", "--every", "1s", "--state", site.folder / "state") as messages:
-        told = set()
-        while not told >= {*QUEUES}:
-            told |= {one["queue"] for one in next(messages)["notices"]}
+def watch(target_env):
+    with target_env.started(
+        "watch", "--every", "1s", "--state", target_env.folder / "state"
+    ) as messages:
+        notified = set()
+        while not notified >= {*QUEUES}:
+            notified |= {entry["queue"] for entry in next(messages)["notices"]}
 
 
-def cli(site):
+def cli(target_env):
     for queue in QUEUES:
-        assert site.ask("cli", "incr", f"bull:{queue}:id")[0] == 5
-        assert text(site.call(queue, "GET", f"bull:{queue}:id")) == "5"
+        assert target_env.ask("cli", "incr", f"bull:{queue}:id")[0] == 5
+        assert text(target_env.call(queue, "GET", f"bull:{queue}:id")) == "5"
 
 
-def copy(site):
-    site.ask("copy", site.folder / "copy")
-    base = next((site.folder / "copy").glob("appendonlydir/*.base.*")).read_bytes()
+def copy(target_env):
+    target_env.ask("copy", target_env.folder / "copy")
+    base = next((target_env.folder / "copy").glob("appendonlydir/*.base.*")).read_bytes()
     assert all(queue.encode() in base for queue in QUEUES)
 
 
-def board(site):
-    with site.started("queues board", "--port", 0, "--modules", ROOT / "tests/bullmq") as lines:
+def board(target_env):
+    with target_env.started(
+        "queues board", "--port", 0, "--modules", ROOT / "tests/bullmq"
+    ) as lines:
         url = f"{next(lines)['url']}api/queues"
         wait_until(lambda: all(queue in asked(url)[1] for queue in QUEUES), "both queues")
 
@@ -225,65 +237,67 @@ STORED = ("archive-following", "archive-exported")
 
 
 @contextlib.contextmanager
-def archived(site):
+def archived(target_env):
     """Yield the store that the site is being archived to: by exports if it is a Cluster."""
-    store = f"file://{site.folder}/store"
-    with site.started("archive run", store) as lines:
+    store = f"file://{target_env.folder}/store"
+    with target_env.started("archive run", store) as lines:
         next(line for line in lines if line["event"] in STORED)
         yield store
 
 
-def archive_run(site):
-    store = f"file://{site.folder}/store"
-    with site.started("archive run", store) as lines:
+def archive_run(target_env):
+    store = f"file://{target_env.folder}/store"
+    with target_env.started("archive run", store) as lines:
         first = next(line for line in lines if line["event"] in STORED)
         if first["event"] == "archive-exported":
             assert len(first["queues"]) == len(QUEUES)
         else:
-            assert len(site.ask("restore", store, "--dry-run", place=())[0]["jobs"]) == len(QUEUES)
+            assert len(target_env.ask("restore", store, "--dry-run", place=())[0]["jobs"]) == len(
+                QUEUES
+            )
 
 
 def with_archive(verb, check):
     """Return the test of a verb that takes the site's own store."""
 
-    def run(site):
-        with archived(site) as store:
-            check(site.ask(verb, store)[0])
+    def run(target_env):
+        with archived(target_env) as store:
+            check(target_env.ask(verb, store)[0])
 
     return run
 
 
 @contextlib.contextmanager
-def elsewhere(site):
+def elsewhere(target_env):
     """Yield a site on a server of its own, with the same queues."""
     settings = ("--appendonly", "yes", "--repl-diskless-sync-delay", "0")
-    with start_server(site.folder / "elsewhere", *settings) as server:
+    with start_server(target_env.folder / "elsewhere", *settings) as server:
         homes = dict.fromkeys(QUEUES, Address(LOOPBACK, server.port))
-        other = Site([str(homes["{a}"])], homes, site.environ, site.folder)
+        other = Site([str(homes["{a}"])], homes, target_env.environ, target_env.folder)
         other.fill()
         yield other
 
 
-def restore(site):
+def restore(target_env):
     with contextlib.ExitStack() as stack:
-        is_cluster = len(set(site.homes.values())) > 1  # it takes only exports
-        source = site if is_cluster else stack.enter_context(elsewhere(site))
+        is_cluster = len(set(target_env.homes.values())) > 1  # it takes only exports
+        source = target_env if is_cluster else stack.enter_context(elsewhere(target_env))
         store = stack.enter_context(archived(source))
         for queue in QUEUES:
-            site.call(queue, "FLUSHALL")
-        site.change("restore", store, "--yes", *(["--all-queues"] if is_cluster else []))
+            target_env.call(queue, "FLUSHALL")
+        target_env.change("restore", store, "--yes", *(["--all-queues"] if is_cluster else []))
     for queue in QUEUES:
-        home = Address(LOOPBACK, site.homes[queue].port)  # an archive has its own databases
-        with Link(home) as link:
-            assert link.call("LLEN", f"bull:{queue}:wait") == 1
+        home = Address(LOOPBACK, target_env.homes[queue].port)  # an archive has its own databases
+        with Link(home) as conn:
+            assert conn.call("LLEN", f"bull:{queue}:wait") == 1
 
 
-def migrate(site):
-    with elsewhere(site) as other:
+def migrate(target_env):
+    with elsewhere(target_env) as other:
         other.call("{a}", "FLUSHALL")
-        both = ("--from", *site.words, "--to", *other.words)
-        found, _said = site.ask("migrate", "--dry-run", place=both)
-    assert found["jobs"] == 4 * len(QUEUES)
+        both = ("--from", *target_env.words, "--to", *other.words)
+        output, _stderr = target_env.ask("migrate", "--dry-run", place=both)
+    assert output["jobs"] == 4 * len(QUEUES)
 
 
 def is_empty(found):
@@ -304,7 +318,7 @@ VERBS = {
     "doctor --heal": mends("--heal"),
     "doctor --free-memory": mends("--free-memory"),
     "doctor --append-only": mends("--append-only"),
-    "advise": lambda site: site.ask("advise", "--seconds", "1s"),
+    "advise": lambda target_env: target_env.ask("advise", "--seconds", "1s"),
     "queues list": names_both("queues list"),
     "queues memory": names_both("queues memory"),
     "queues check": check_and_repair,
@@ -324,7 +338,7 @@ VERBS = {
     "cli": cli,
     "copy": copy,
     "queues board": board,
-    "connect": lambda site: site.ask("connect"),
+    "connect": lambda target_env: target_env.ask("connect"),
     "archive run": archive_run,
     "archive status": with_archive("archive status", has_no_problem),
     "archive prove": with_archive("archive prove", is_proven),
@@ -334,19 +348,22 @@ VERBS = {
 }
 
 
-def cross(site, verb, kind):
+def cross(target_env, verb, kind):
     """Run a subcommand and compare the outcome with the documented support table."""
-    site.fill()
-    promised = table()[verb, kind]
-    if promised == WORKS:
-        VERBS[verb](site)
+    target_env.fill()
+    expected = table()[verb, kind]
+    if expected == WORKS:
+        VERBS[verb](target_env)
         return
-    with pytest.raises(RefusedError) as refusal:
-        VERBS[verb](site)
-    assert refusal.value.args[0] == promised, refusal.value.args[1]
+    with pytest.raises(RefusedError) as exc_info:
+        VERBS[verb](target_env)
+    assert exc_info.value.args[0] == expected, exc_info.value.args[1]
 
 
 def parameters():
     """Return the verbs, for `parametrize`."""
     page = [pytest.mark.tier("node"), pytest.mark.tier("older-bullmq")]
-    return [pytest.param(verb, marks=page if verb == "queues board" else []) for verb in VERBS]
+    return [
+        pytest.param(subcommand, marks=page if subcommand == "queues board" else [])
+        for subcommand in VERBS
+    ]

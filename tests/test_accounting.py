@@ -33,12 +33,12 @@ def step(folder, command=CLUSTER_TESTS, **files):
         "$(ONLY) $(ARGS)\n"
     )
     (folder / "ran").touch()
-    done = subprocess.run(
+    result = subprocess.run(
         command,
         cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
     )  # fmt: skip
-    return done.returncode, done.stdout, (folder / "ran").read_text().split()
+    return result.returncode, result.stdout, (folder / "ran").read_text().split()
 
 
 @pytest.mark.slow
@@ -48,10 +48,12 @@ def test_z(): note("z")
 def test_noisy(): note("noisy"); assert not is_first_run()
 def test_a(): note("a")
 """
-    status, _said, ran = step(tmp_path, noisy=noisy, other='def test_other(): note("other")')
+    status, _output, executed_tests = step(
+        tmp_path, noisy=noisy, other='def test_other(): note("other")'
+    )
     assert status == 0
-    assert ran.count("other") == 1
-    assert [name for name in ran if name != "other"] == ["z", "noisy", "a"] * 2
+    assert executed_tests.count("other") == 1
+    assert [name for name in executed_tests if name != "other"] == ["z", "noisy", "a"] * 2
 
 
 @pytest.mark.slow
@@ -63,8 +65,10 @@ def test_skipped(): note("skipped"); pytest.skip()
     partly = 'def test_partly(record_property): note("partly"); record_property("left out", "node")'
     noting = ("make", "test", "ARGS=--note-passed=passed")
     assert step(tmp_path, noting, it=tests, partly=partly)[0] == 0
-    status, _said, ran = step(tmp_path, ("make", "test", "ARGS=--without-passed=passed"))
-    assert (status, sorted(ran[3:])) == (0, ["partly", "skipped"])
+    status, _output, executed_tests = step(
+        tmp_path, ("make", "test", "ARGS=--without-passed=passed")
+    )
+    assert (status, sorted(executed_tests[3:])) == (0, ["partly", "skipped"])
 
 
 @pytest.mark.slow
@@ -90,9 +94,9 @@ def test_skipped(): note("skipped"); pytest.skip()
     ],
 )
 def test_nothing_else_is_excused(tmp_path, tests, reason):
-    status, said, _ran = step(tmp_path, it=tests, other="def test_other(): pass")
+    status, output, _executed_tests = step(tmp_path, it=tests, other="def test_other(): pass")
     assert status != 0
-    assert reason in said
+    assert reason in output
 
 
 @pytest.mark.slow
@@ -100,6 +104,6 @@ def test_a_run_that_leaves_a_test_out_fails(tmp_path):
     (tmp_path / "conftest.py").write_text(
         "def pytest_runtest_protocol(item):\n    return item.name == 'test_b' or None\n"
     )
-    status, said, _ran = step(tmp_path, it="def test_a(): pass\ndef test_b(): pass")
+    status, output, _executed_tests = step(tmp_path, it="def test_a(): pass\ndef test_b(): pass")
     assert status != 0
-    assert "neither run nor skipped: test_it.py::test_b" in said
+    assert "neither run nor skipped: test_it.py::test_b" in output

@@ -46,31 +46,33 @@ def test_the_dependencies_are_those_that_have_wheels(host, left_out, tmp_path):
 
     (prepared,), (built,) = tmp_path.glob("*.dist-info"), tmp_path.glob("*.whl")
     with zipfile.ZipFile(built) as wheel:
-        metadata, record = (wheel.read(f"{prepared.name}/{one}") for one in ("METADATA", "RECORD"))
+        metadata, record = (
+            wheel.read(f"{prepared.name}/{name}") for name in ("METADATA", "RECORD")
+        )
     assert metadata == (prepared / "METADATA").read_bytes()
     assert base64.urlsafe_b64encode(hashlib.sha256(metadata).digest()).rstrip(b"=") in record
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    for one in project["dependencies"]:
-        is_required = f"Requires-Dist: {one.partition(';')[0]}".encode() in metadata
-        assert is_required != one.startswith(left_out), one
+    for dependency in project["dependencies"]:
+        is_required = f"Requires-Dist: {dependency.partition(';')[0]}".encode() in metadata
+        assert is_required != dependency.startswith(left_out), dependency
     assert "version" in project["dynamic"]  # or uv reads the dependencies from pyproject.toml
 
 
-def without_both(folder, *words):
-    command = [sys.executable, "-c", WITHOUT_BOTH, *words]
+def without_both(folder, *args):
+    command = [sys.executable, "-c", WITHOUT_BOTH, *args]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
 @pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_a_server_from_path_is_used(tmp_path):
-    asked = (sys.executable, "-m", "sturdis", "cli", "INFO", "server")
-    done = without_both(tmp_path, "up", "--ephemeral", "--", *asked)
-    assert f"executable:{shutil.which('redis-server')}" in done.stdout, done.stderr
+    command = (sys.executable, "-m", "sturdis", "cli", "INFO", "server")
+    result = without_both(tmp_path, "up", "--ephemeral", "--", *command)
+    assert f"executable:{shutil.which('redis-server')}" in result.stdout, result.stderr
 
 
 def test_encryption_says_what_it_needs(tmp_path):
     (tmp_path / "key").write_text("AGE-SECRET-KEY-1\n")
-    done = without_both(tmp_path, "archive", "log", "store", "--key-file", "key", "--json")
-    error = json.loads(done.stdout)["error"]
+    result = without_both(tmp_path, "archive", "log", "store", "--key-file", "key", "--json")
+    error = json.loads(result.stdout)["error"]
     assert (error["code"], "pyrage" in error["do"]) == ("machine.unsupported", True)

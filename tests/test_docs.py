@@ -175,11 +175,11 @@ def test_cited_symbols_exist(path):
 def test_cited_tests_and_modules_exist(path):
     for command in RUN.finditer(path.read_text()):
         if command["tests"]:
-            place = ROOT / command["tests"]
-            files = [place] if place.is_file() else [*place.rglob("test_*.py")]
-            found = "".join(f"{file.stem}\n{file.read_text()}" for file in files)
-            assert found, command[0]
-            assert (command["words"] or "") in found, command[0]
+            test_path = ROOT / command["tests"]
+            files = [test_path] if test_path.is_file() else [*test_path.rglob("test_*.py")]
+            source = "".join(f"{file.stem}\n{file.read_text()}" for file in files)
+            assert source, command[0]
+            assert (command["words"] or "") in source, command[0]
         elif command["module"] != "pytest":
             assert importlib.util.find_spec(command["module"]), command[0]
 
@@ -268,11 +268,11 @@ def test_the_architecture_page_draws_the_layers_of_the_import_contract():
 def test_make_help_lists_every_target():
     makefile = text("Makefile")
     targets = re.findall(r"^\.PHONY: (.*)$", makefile, re.MULTILINE)[0].split()
-    shown = subprocess.run(
+    result = subprocess.run(
         ["make", "-s", "help"], cwd=ROOT, capture_output=True, text=True, check=True
     )
     for target in set(targets) - {"help"}:
-        assert f"make {target} " in shown.stdout, target
+        assert f"make {target} " in result.stdout, target
 
 
 def test_documents_name_nothing_outside_the_repository():

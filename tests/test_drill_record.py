@@ -40,16 +40,16 @@ def test_failed_batch_is_shown_with_its_reason():
     bad = msgspec.structs.replace(
         KILLS, seed=2, verdict=Verdict.FAIL, reasons=("1 acknowledged job LOST",)
     )
-    made = page.render(page.PAGE.read_text(), [KILLS, bad])
-    assert "- fail: kill-9 on redis 7.0.15, seed 2: 1 acknowledged job LOST" in made
-    assert "| kill-9 | 100 | 2,000 | 0 |" in made
+    markdown = page.render(page.PAGE.read_text(), [KILLS, bad])
+    assert "- fail: kill-9 on redis 7.0.15, seed 2: 1 acknowledged job LOST" in markdown
+    assert "| kill-9 | 100 | 2,000 | 0 |" in markdown
 
 
 def test_batch_is_appended_intact_after_a_torn_line(tmp_path):
     path = tmp_path / "results.jsonl"
     results.append(KILLS, path)
-    whole = path.read_bytes()
-    path.write_bytes(whole + whole[: len(whole) // 2])
+    content = path.read_bytes()
+    path.write_bytes(content + content[: len(content) // 2])
     later = msgspec.structs.replace(KILLS, seed=2)
     results.append(later, path)
     assert results.read(path) == [KILLS, later]

@@ -54,8 +54,8 @@ class Reader:
         return server
 
     def fill_in(self, text):
-        for shown, real in self.placeholders.items():
-            text = text.replace(shown, real)
+        for placeholder, real in self.placeholders.items():
+            text = text.replace(placeholder, real)
         return text
 
     def run(self, command, exit_code=0):
@@ -226,9 +226,9 @@ def test_the_s3_policy_allows_a_backup_and_a_restore_only_under_its_prefix(reade
     os.environ.update(credentials)
     reader.environ.update(credentials)
 
-    with pytest.raises(ArchiveError) as refusal:
+    with pytest.raises(ArchiveError) as exc_info:
         open_store(f"s3://{buckets.BUCKET}/staging").upload("object", [b"x"])
-    assert "AccessDenied" in refusal.value.why
+    assert "AccessDenied" in exc_info.value.why
     store = open_store(reader.fill_in("s3://BUCKET/PREFIX"))
     store.upload("multipart", [bytes(PART), b"x"])
     assert store.objects() == [("multipart", PART + 1)]

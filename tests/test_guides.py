@@ -44,16 +44,16 @@ def findings(svg: str) -> list[str]:
 
 @pytest.mark.tier("proc")
 def test_the_picture_shows_what_verify_prints():
-    shown = findings((ROOT / "docs/picture.svg").read_text())
-    assert "Fix:" in shown
-    assert shown == findings(PICTURE["draw"]()), "run `make picture`"
+    documented = findings((ROOT / "docs/picture.svg").read_text())
+    assert "Fix:" in documented
+    assert documented == findings(PICTURE["draw"]()), "run `make picture`"
 
 
 @pytest.mark.slow
 def test_the_picture_in_the_readme_shows_what_doctor_prints():
-    def words(svg: str) -> list[str]:
+    def extract_words(svg: str) -> list[str]:
         return re.sub(r"[\d.]+(s\b|(?=\s+other))", "…", text_of(svg)).split()
 
-    shown = words((ROOT / "docs/doctor.svg").read_text())
-    assert "Fix:" in shown
-    assert shown == words(PICTURE["draw_doctor"]()), "run `make picture`"
+    documented = extract_words((ROOT / "docs/doctor.svg").read_text())
+    assert "Fix:" in documented
+    assert documented == extract_words(PICTURE["draw_doctor"]()), "run `make picture`"

@@ -34,7 +34,7 @@ SCRIPTS = {"redis": "sturdis up", "test": "sturdis up --ephemeral -- jest"}
 
 
 class EmptyRegistry(BaseHTTPRequestHandler):
-    def log_message(self, *_words):
+    def log_message(self, *_args):
         pass
 
     def do_GET(self):
@@ -175,11 +175,11 @@ def test_refuses_when_yarn_drops_options_and_prints_a_command_that_keeps_them(
     project, start, words, dropped
 ):
     project.install()
-    refused = project.run(f"{start} {words}")
-    assert refused.returncode != 0
-    assert f"error[usage]: Yarn 1 has dropped {dropped}\n" in refused.stderr
-    assert "started as" not in refused.stdout
-    retyped = project.run(advice(refused))
+    result = project.run(f"{start} {words}")
+    assert result.returncode != 0
+    assert f"error[usage]: Yarn 1 has dropped {dropped}\n" in result.stderr
+    assert "started as" not in result.stdout
+    retyped = project.run(advice(result))
     assert re.search(rf"started as .* {re.escape(' '.join(shlex.split(words)))}\n", retyped.stdout)
 
 
@@ -204,8 +204,8 @@ def test_starts_when_yarn_drops_no_option_of_sturdis(project, line, words):
 @pytest.mark.tier("yarn")
 def test_the_refusal_repeats_no_password(project):
     project.install()
-    refused = project.run("yarn -s sturdis cli --target redis://:s3cret@host -- ping")
-    assert advice(refused) == "yarn -s sturdis -- cli --target URL -- ping"
+    result = project.run("yarn -s sturdis cli --target redis://:s3cret@host -- ping")
+    assert advice(result) == "yarn -s sturdis -- cli --target URL -- ping"
 
 
 @pytest.mark.slow
@@ -213,6 +213,6 @@ def test_the_refusal_repeats_no_password(project):
 @pytest.mark.parametrize("start", ["npm exec sturdis up", "npm run redis"])
 def test_refuses_when_npm_drops_ephemeral(project, start):
     project.install()
-    refused = project.run(f"{start} --ephemeral -- jest")
-    assert "started as" not in refused.stdout
-    assert " with up --ephemeral -- COMMAND\n" in project.run(advice(refused)).stdout
+    result = project.run(f"{start} --ephemeral -- jest")
+    assert "started as" not in result.stdout
+    assert " with up --ephemeral -- COMMAND\n" in project.run(advice(result)).stdout

@@ -71,25 +71,25 @@ def test_doctor_and_watch_see_all_with_the_documented_rights(server):
     [("Backup in export mode", ["--exports"]), ("Backup in replication mode", [])],
 )
 def test_a_backup_with_the_documented_rights_undoes_a_flush(server, purpose, words, home):
-    site = Site([url_with(server, *documented(purpose))], {}, os.environ, home)
-    with site.started("archive run", "store", *words) as notices:
+    target_env = Site([url_with(server, *documented(purpose))], {}, os.environ, home)
+    with target_env.started("archive run", "store", *words) as notices:
         outcome = next(notice for notice in notices if notice["event"] in STORED)
         assert (outcome["event"] == "archive-exported") == bool(words)
-        assert sturdis("archive", "prove", *site.words, "store").returncode == 0
+        assert sturdis("archive", "prove", *target_env.words, "store").returncode == 0
         assert refused(server) == []
         server.call("FLUSHALL")
         into = f"redis://{LOOPBACK}:{server.port}"
-        done = sturdis("restore", "store", "--all-queues", "--into", into, "--yes", "--no-pause")
+        result = sturdis("restore", "store", "--all-queues", "--into", into, "--yes", "--no-pause")
     lengths = server.call_all(
         [("LLEN", "bull:mails:wait"), ("SELECT", 1), ("LLEN", "bull:legacy:wait")]
     )
-    assert lengths == (3, b"OK", 3), done.stderr
+    assert lengths == (3, b"OK", 3), result.stderr
 
 
 @pytest.mark.slow
 def test_what_sturdis_was_refused_is_no_finding(server):
     url = url_with(server, "~*", "+@all", "-@scripting", "-xread", "-bzpopmin", "-client")
-    for words in (("watch", "--once"), ("verify", "--write"), ("queues", "pause", "mails")):
-        sturdis(*words, "--target", url)
+    for args in (("watch", "--once"), ("verify", "--write"), ("queues", "pause", "mails")):
+        sturdis(*args, "--target", url)
     assert {"xread", "evalsha"} <= {*refused(server)}
     assert ("clients.denied", None) not in diagnosed(f"redis://{LOOPBACK}:{server.port}")[0]

@@ -70,15 +70,15 @@ def command_lines():
     for name, command in COMMANDS.items():
         if not isinstance(command, TargetCommand) or name in (*NOT_TRIED, "archive run"):
             continue
-        words = name.split()
+        args = name.split()
         for parameter in command.params:
             if parameter.name == "dry_run" and name not in ("doctor", "verify"):
-                words.append("--dry-run")
+                args.append("--dry-run")
             elif parameter.required:
                 option = parameter.opts[:1] if isinstance(parameter, click.Option) else []
-                words += [*option, VALUES[parameter.name]]
+                args += [*option, VALUES[parameter.name]]
         for form in FORMS.get(name, [""]):
-            yield [*words, *form.split()]
+            yield [*args, *form.split()]
 
 
 class Meter(TcpProxy):
@@ -100,9 +100,9 @@ def writing(server):
     refusals, stop = [], threading.Event()
 
     def write():
-        with Link(Address(LOOPBACK, server.port), reply_seconds=60) as link:
+        with Link(Address(LOOPBACK, server.port), reply_seconds=60) as conn:
             while not stop.wait(0.002):
-                if isinstance(reply := link.call("SET", "written", "1"), ErrorReply):
+                if isinstance(reply := conn.call("SET", "written", "1"), ErrorReply):
                     refusals.append(reply)
 
     server.call("SET", "written", "1")
@@ -160,20 +160,20 @@ def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
             digest, meter.largest = server.call("DEBUG", "DIGEST"), 0
             leave_free(server, free)
 
-            def harm():
+            def measure_impact():
                 return (
                     int(server.info("stats")["evicted_keys"]),
                     refusals,
                     meter.largest > 0.4 * free,
                 )
 
-            for words in command_lines():
-                done = sturdis(*words, "--target", url, "--json")
-                assert harm() == (0, [], False), words
-                assert not re.search('"code": "(usage|internal)', done.stdout), done.stdout
+            for args in command_lines():
+                result = sturdis(*args, "--target", url, "--json")
+                assert measure_impact() == (0, [], False), args
+                assert not re.search('"code": "(usage|internal)', result.stdout), result.stdout
             with contextlib.suppress(RefusedError):
                 archive_once(url, "another", home)
-            assert harm() == (0, [], False)
+            assert measure_impact() == (0, [], False)
             assert isinstance(digest, bytes)
             assert server.call("DEBUG", "DIGEST") == digest
 
@@ -206,15 +206,15 @@ def live_seeds():
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "row"), [*live_seeds()])
 def test_a_backup_and_two_commands_at_once_harm_no_running_application(seed, row, home):
-    draw = random.Random(seed)  # noqa: S311
-    free = draw.randrange(3_000_000, 9_000_000)
+    rng = random.Random(seed)  # noqa: S311
+    free = rng.randrange(3_000_000, 9_000_000)
     mode = [*BACKLOGS][seed % len(BACKLOGS)]
     with filled(home / "data", row, seed) as server, application(server) as workers:
         url = f"redis://{LOOPBACK}:{server.port}"
         archive_once(url, "store", home)
         settings = {
             "maxmemory-policy": LIVE_POLICIES[(seed + seed // 3) % len(LIVE_POLICIES)],
-            "maxmemory-clients": draw.choice(("2mb", "4mb", "20%")),
+            "maxmemory-clients": rng.choice(("2mb", "4mb", "20%")),
             "repl-backlog-size": BACKLOGS[mode],
             "repl-diskless-sync-delay": "0",
         }
@@ -224,25 +224,25 @@ def test_a_backup_and_two_commands_at_once_harm_no_running_application(seed, row
         # An old refusal must not lift any limit.
         server.call("EVAL", "return redis.error_reply('OOM command not allowed')", 0)
 
-        def harm():
+        def measure_impact():
             stats = server.info("stats") | server.info("errorstats")
             locks = len(server.call("KEYS", "bull:payments:*:lock"))
             counters = ("evicted_keys", "evicted_clients", "errorstat_OOM")
             return *(stats[counter] for counter in counters), locks, workers.poll()
 
         unharmed = ("0", "0", "count=1", 10, None)
-        site = Site([url], {}, os.environ, home)
-        with site.started("archive run", "live", "--no-snapshots") as notices:
+        target_env = Site([url], {}, os.environ, home)
+        with target_env.started("archive run", "live", "--no-snapshots") as notices:
             first = next(n for n in notices if n["event"] in ("archive-kind", *STORED))
             assert (first["event"] == "archive-kind") == (mode == "export")
             lines = [*command_lines()]
-            draw.shuffle(lines)
+            rng.shuffle(lines)
             with ThreadPoolExecutor(2) as pool:
-                runs = pool.map(lambda words: sturdis(*words, "--target", url, "--json"), lines)
-                for words, done in zip(lines, runs, strict=True):
-                    assert harm() == unharmed, words
-                    assert not re.search('"code": "(target.lost|internal)', done.stdout), words
-        assert harm() == unharmed
+                runs = pool.map(lambda args: sturdis(*args, "--target", url, "--json"), lines)
+                for args, result in zip(lines, runs, strict=True):
+                    assert measure_impact() == unharmed, args
+                    assert not re.search('"code": "(target.lost|internal)', result.stdout), args
+        assert measure_impact() == unharmed
 
 
 def has_larger_job(server, size):

@@ -110,9 +110,9 @@ def test_no_marker_is_a_command_in_the_advice_of_doctor(url):
     ],
 )
 def test_no_marker_starts_a_line(url, words):
-    done = sturdis(*words, "--target", url)
-    assert "touch" in done.stdout + done.stderr
-    assert not re.findall(r"(?m)^\s*(?:touch|npm x).*", done.stdout + done.stderr)
+    result = sturdis(*words, "--target", url)
+    assert "touch" in result.stdout + result.stderr
+    assert not re.findall(r"(?m)^\s*(?:touch|npm x).*", result.stdout + result.stderr)
 
 
 @pytest.mark.slow
@@ -127,12 +127,12 @@ def test_the_page_of_doctor_has_no_private_text(url, home):
 @pytest.mark.slow
 def test_watch_neither_sends_nor_stores_private_text(url, home):
     with hook() as receiver:
-        words = ("watch", url, "--once", "--state", "state", "--notify", receiver.url)
-        words += ("--expect", "failing*:failures=none")
+        args = ("watch", url, "--once", "--state", "state", "--notify", receiver.url)
+        args += ("--expect", "failing*:failures=none")
         printed = []
 
         def has_sent_both():
-            printed.append(sturdis(*words).stdout)
+            printed.append(sturdis(*args).stdout)
             return all(
                 f'"{name}"' in "".join(receiver.bodies) for name in ("flows.stuck", "jobs.failed")
             )

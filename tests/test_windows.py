@@ -27,13 +27,13 @@ COMMAND = (*PYTHON, "-m", "sturdis") if PYTHON else STAND_IN
 QUEUE = "письма"
 
 
-def on_windows(folder, *words, status=(0,)):
-    done = subprocess.run(
-        [*COMMAND, *words], cwd=folder, input="", capture_output=True, encoding="utf-8",
+def on_windows(folder, *args, status=(0,)):
+    result = subprocess.run(
+        [*COMMAND, *args], cwd=folder, input="", capture_output=True, encoding="utf-8",
         env=os.environ | {"PYTHONIOENCODING": "cp1252", "KUBECONFIG": "missing"}, check=False,
     )  # fmt: skip
-    assert done.returncode in status, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode in status, result.stdout + result.stderr
+    return result.stdout
 
 
 @pytest.fixture
@@ -67,8 +67,8 @@ def test_a_server_is_checked(server, tmp_path):
 
 @pytest.mark.slow
 def test_restores_from_undo_file_and_export(server, tmp_path):
-    def queues(task, *words):
-        on_windows(tmp_path, "queues", task, "--target", url(server), *words)
+    def queues(task, *args):
+        on_windows(tmp_path, "queues", task, "--target", url(server), *args)
         return server.call("LLEN", f"bull:{QUEUE}:wait")
 
     assert queues("remove", QUEUE, "2", "--yes") == 2
@@ -82,23 +82,23 @@ def test_restores_from_undo_file_and_export(server, tmp_path):
 
 @pytest.mark.slow
 def test_one_watcher_holds_the_state(server, tmp_path):
-    words = ("watch", url(server), "--every", "1s", "--state", "state", "--json")
+    args = ("watch", url(server), "--every", "1s", "--state", "state", "--json")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen([*COMMAND, *words], cwd=tmp_path, **pipes) as first:
+    with subprocess.Popen([*COMMAND, *args], cwd=tmp_path, **pipes) as first:
         try:
             assert any(b"workers.none" in line for line in first.stdout)
-            refused = json.loads(on_windows(tmp_path, *words, status=range(1, 64)))
+            report = json.loads(on_windows(tmp_path, *args, status=range(1, 64)))
         finally:
             first.terminate()
-    assert refused["error"]["code"] == "data.locked"
+    assert report["error"]["code"] == "data.locked"
 
 
 @pytest.mark.slow
 def test_rendered_files_match_linux(tmp_path):
     (tmp_path / "sturdis.yaml").write_bytes(b"name: jobs\r\n")
-    words = ("render", "--helm", "-o", "chart")
-    on_windows(tmp_path, *words)
-    assert sturdis(*words, "--check", cwd=tmp_path).returncode == 0
+    args = ("render", "--helm", "-o", "chart")
+    on_windows(tmp_path, *args)
+    assert sturdis(*args, "--check", cwd=tmp_path).returncode == 0
 
 
 @pytest.mark.slow

@@ -39,8 +39,8 @@ def _exporter() -> str:
     path = shutil.which(matrix.EXPORTER)
     if path is None:
         return f"no redis_exporter {release} (amd64 Debian: scripts/trixie-packages)"
-    told = subprocess.run([path, "--version"], capture_output=True, text=True, check=False)
-    is_right = f"Exporter {release}." in told.stdout + told.stderr
+    result = subprocess.run([path, "--version"], capture_output=True, text=True, check=False)
+    is_right = f"Exporter {release}." in result.stdout + result.stderr
     return "" if is_right else f"{path} is not redis_exporter {release}"
 
 
@@ -76,10 +76,10 @@ def _controllers(*names: str) -> str:
     """Return why controllers are unavailable: not built, or the cluster is external."""
     if missing := binaries.missing(binaries.GITOPS, *names, "crds"):
         return f"not built: {', '.join(missing)} (make cluster GITOPS=1)"
-    found = clusters.find()
-    if isinstance(found, str):
-        return found
-    return "" if found.node_faults else f"no controllers of ours run on {found.context}"
+    cluster = clusters.find()
+    if isinstance(cluster, str):
+        return cluster
+    return "" if cluster.node_faults else f"no controllers of ours run on {cluster.context}"
 
 
 def _node() -> str:

@@ -293,8 +293,8 @@ FAMILIES: Mapping[str, type[SturdisError]] = {
 
 def did_you_mean(word: str, known: Collection[str]) -> str:
     """Return a hint with the closest match, or with all valid values if none is close."""
-    close = closest(word, known)
-    return f'did you mean "{close}"?' if close else f"valid values are {', '.join(known)}"
+    suggestion = closest(word, known)
+    return f'did you mean "{suggestion}"?' if suggestion else f"valid values are {', '.join(known)}"
 
 
 def closest(word: str, known: Collection[str]) -> str:

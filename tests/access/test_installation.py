@@ -36,18 +36,20 @@ def test_each_installer_is_recognised_by_its_folder(place, mark, command, instal
     prefix = tmp_path / place
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", prefix], check=True)
     (prefix / (mark or "nothing")).touch()
-    (site,) = prefix.glob("lib/*/site-packages")
-    (record := site / "sturdis-1.dist-info").mkdir()
+    (backup_env,) = prefix.glob("lib/*/site-packages")
+    (record := backup_env / "sturdis-1.dist-info").mkdir()
     (record / "METADATA").write_text("Name: sturdis\n")
     origin = {"url": "https://a.test/b", "vcs_info": {"vcs": "git", "requested_revision": "v1"}}
     (record / "direct_url.json").write_text(json.dumps(origin))
-    (site / "paths.pth").write_text("\n".join(sys.path))
-    ask = (
+    (backup_env / "paths.pth").write_text("\n".join(sys.path))
+    script = (
         "from sturdis.access.installation import *; print(command()); print(install_beside('cel'))"
     )
-    ask += "; print(install_beside('cel', '3.14'))"
-    said = subprocess.check_output([prefix / "bin/python", "-c", ask], text=True, env=on_path())
-    started, installing, changing = said.replace("git+https://a.test/b@v1", "SOURCE").splitlines()
+    script += "; print(install_beside('cel', '3.14'))"
+    output = subprocess.check_output(
+        [prefix / "bin/python", "-c", script], text=True, env=on_path()
+    )
+    started, installing, changing = output.replace("git+https://a.test/b@v1", "SOURCE").splitlines()
     assert started == command
     assert install in installing
     assert " --python 3.14 --with cel " in changing  # only uv can fetch another Python
@@ -69,11 +71,11 @@ def test_a_suggested_command_runs_in_a_new_terminal(way, tmp_path):
         (tmp_path / "sturdis").symlink_to(SCRIPTS / "sturdis")
     elif way == "shadowed":  # a stand-in for another version
         program(tmp_path / "sturdis", "exit 99")
-    refused = subprocess.run(
+    result = subprocess.run(
         [*started, "docter"], env=environ, cwd=SCRIPTS.parent, capture_output=True, text=True,
         check=False,
     )  # fmt: skip
-    suggested = refused.stderr.splitlines()[-1].strip()
+    suggested = result.stderr.splitlines()[-1].strip()
     assert suggested.startswith("sturdis ") is (way == "linked")
-    typed = subprocess.check_output(["sh", "-c", suggested], env=new_terminal, cwd=tmp_path)
-    assert b"doctor [OPTIONS]" in typed
+    output = subprocess.check_output(["sh", "-c", suggested], env=new_terminal, cwd=tmp_path)
+    assert b"doctor [OPTIONS]" in output

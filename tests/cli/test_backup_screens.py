@@ -28,27 +28,27 @@ SCREENS = {
 
 
 def test_screens_match_their_snapshots(tmp_path):
-    shown = {}
+    screens = {}
     with ExitStack() as stack:
-        site = Stream(tmp_path, stack)
-        stack.enter_context(site.backed_up())
-        script = [tiers.program("node"), SUPPORT / "screens.mjs", str(site.server.port)]
+        backup_env = Stream(tmp_path, stack)
+        stack.enter_context(backup_env.backed_up())
+        script = [tiers.program("node"), SUPPORT / "screens.mjs", str(backup_env.server.port)]
         subprocess.run(script, check=True)
         # One job is active when the server is flushed.
-        site.server.call("LMOVE", "bull:reports:wait", "bull:reports:active", "RIGHT", "LEFT")
-        site.catch_up()
-        site.server.call("FLUSHALL")
-        site.plant("newer", 1)
+        backup_env.server.call("LMOVE", "bull:reports:wait", "bull:reports:active", "RIGHT", "LEFT")
+        backup_env.catch_up()
+        backup_env.server.call("FLUSHALL")
+        backup_env.plant("newer", 1)
         for name, line in SCREENS.items():
-            site.catch_up()
+            backup_env.catch_up()
             result = subprocess.run(
-                [*STURDIS, *line.replace("URL", site.url).split()], cwd=tmp_path, text=True,
+                [*STURDIS, *line.replace("URL", backup_env.url).split()], cwd=tmp_path, text=True,
                 stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                 check=False,
             )  # fmt: skip
             text = re.sub(r"\b[0-9a-f]{8}\b(:\d+)?", "ID", normalized(result.stdout, tmp_path))
-            shown[SNAPSHOTS / f"{name}.txt"] = f"$ sturdis {line}\n{text}"
-    for path, text in shown.items():
+            screens[SNAPSHOTS / f"{name}.txt"] = f"$ sturdis {line}\n{text}"
+    for path, text in screens.items():
         if os.environ.get("UPDATE_SCREENS"):
             path.write_text(text)
         assert text == path.read_text(), path.name

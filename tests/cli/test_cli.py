@@ -19,8 +19,8 @@ def up():
         yield up
 
 
-def cli(up, *words: str, options: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
-    return sturdis("cli", "--target", up.url, *options, *words)
+def cli(up, *args: str, options: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
+    return sturdis("cli", "--target", up.url, *options, *args)
 
 
 def test_pipe_gets_only_the_reply(up):
@@ -46,15 +46,15 @@ def test_terminal_output_matches_redis_cli(up):
 def test_prints_reply_as_json(up):
     cli(up, "rpush", "j", "a", "b")
     assert json.loads(cli(up, "lrange", "j", "0", "-1", options=("--json",)).stdout) == ["a", "b"]
-    refused = cli(up, "nonsense", options=("--json",))
-    assert refused.returncode == 1
-    assert "unknown command" in json.loads(refused.stdout)["error"]
+    result = cli(up, "nonsense", options=("--json",))
+    assert result.returncode == 1
+    assert "unknown command" in json.loads(result.stdout)["error"]
 
 
 def test_error_reply_is_printed_and_exits_1(up):
     cli(up, "set", "s", "x")
-    answer = cli(up, "lpush", "s", "y")
-    assert (answer.returncode, answer.stdout.split()[0]) == (1, "WRONGTYPE")
+    result = cli(up, "lpush", "s", "y")
+    assert (result.returncode, result.stdout.split()[0]) == (1, "WRONGTYPE")
     assert cli(up, "nonsense").stdout.startswith("ERR unknown command")
 
 
@@ -69,8 +69,8 @@ def test_words_that_look_like_options_belong_to_the_command(up):
 def test_bytes_pass_unchanged_both_ways(up):
     command = [*map(os.fsencode, STURDIS), b"cli", b"--target", up.url.encode()]
     subprocess.run([*command, b"set", b"raw", b"\xff\xfe"], check=True, stdout=subprocess.DEVNULL)
-    answer = subprocess.run([*command, b"get", b"raw"], check=True, stdout=subprocess.PIPE)
-    assert answer.stdout == b"\xff\xfe\n"
+    result = subprocess.run([*command, b"get", b"raw"], check=True, stdout=subprocess.PIPE)
+    assert result.stdout == b"\xff\xfe\n"
 
 
 @pytest.mark.slow
@@ -91,9 +91,9 @@ def test_waits_for_a_blocking_command(up):
     ["subscribe x", "MONITOR", "hello 3", "client reply off", "CLIENT Reply skip", "client reply"],
 )
 def test_rejects_commands_without_exactly_one_reply(up, command):
-    for words in (command.split(), [command]):  # the client sends one word with a space as two
-        answer = cli(up, *words)
-        assert (answer.returncode, error_code(answer)) == (2, "usage")
+    for args in (command.split(), [command]):  # the client sends one word with a space as two
+        result = cli(up, *args)
+        assert (result.returncode, error_code(result)) == (2, "usage")
 
 
 def test_client_reply_on_is_allowed(up):
@@ -102,31 +102,31 @@ def test_client_reply_on_is_allowed(up):
 
 def test_shutdown_counts_as_success(tmp_path):
     with start_server(tmp_path) as server:
-        answer = sturdis("cli", "--target", f"redis://127.0.0.1:{server.port}", "shutdown")
-        assert (answer.returncode, answer.stdout, answer.stderr) == (0, "", "")
+        result = sturdis("cli", "--target", f"redis://127.0.0.1:{server.port}", "shutdown")
+        assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
         assert server.process.wait() == 0
 
 
 def test_a_database_is_chosen_by_the_address(up):
     assert sturdis("cli", "--target", f"{up.url}/5", "set", "five", "5").returncode == 0
     assert cli(up, "exists", "five").stdout == "0\n"
-    answer = sturdis("cli", "--target", f"{up.url}/999", "ping")
-    assert answer.returncode == 13
-    assert "Traceback" not in answer.stderr
+    result = sturdis("cli", "--target", f"{up.url}/999", "ping")
+    assert result.returncode == 13
+    assert "Traceback" not in result.stderr
 
 
 @pytest.mark.slow
 def test_a_closed_pipe_is_no_error(up):
     line = f"set -o pipefail; {' '.join(STURDIS)} cli --target {up.url} command | head -1"
-    answer = subprocess.run(["bash", "-c", line], capture_output=True, text=True, check=False)
-    assert (answer.returncode, answer.stderr) == (0, "")
+    result = subprocess.run(["bash", "-c", line], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
 
 
 @pytest.mark.tier("dev-full")
 def test_reports_full_disk_on_stdout(up):
     line = f"{' '.join(STURDIS)} cli --target {up.url} ping > /dev/full"
-    answer = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
-    assert (answer.returncode, error_code(answer)) == (15, "output.lost")
+    result = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
+    assert (result.returncode, error_code(result)) == (15, "output.lost")
 
 
 @pytest.mark.slow
@@ -134,15 +134,15 @@ def test_reports_full_disk_on_stdout(up):
 @pytest.mark.tier("dev-full")
 def test_reports_full_disk_when_printing_help(words):
     line = f"{' '.join(STURDIS)} {' '.join(words)} > /dev/full"
-    answer = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
-    assert (answer.returncode, error_code(answer)) == (15, "output.lost")
+    result = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
+    assert (result.returncode, error_code(result)) == (15, "output.lost")
 
 
 @pytest.mark.tier("dev-full")
 def test_full_disk_on_stderr_keeps_the_exit_status():
     line = f"{' '.join(STURDIS)} 2> /dev/full"
-    answer = subprocess.run(["sh", "-c", line], capture_output=True, check=False)
-    assert (answer.returncode, answer.stdout) == (2, b"")
+    result = subprocess.run(["sh", "-c", line], capture_output=True, check=False)
+    assert (result.returncode, result.stdout) == (2, b"")
 
 
 INTERRUPTED_WHILE_LOADING = """
@@ -162,8 +162,8 @@ main()
 
 def test_interrupt_during_startup_is_quiet():
     command = [STURDIS[0], "-c", INTERRUPTED_WHILE_LOADING]
-    answer = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (answer.returncode, answer.stdout, answer.stderr) == (130, "", "Interrupted.\n")
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (130, "", "Interrupted.\n")
 
 
 def test_installed_command_and_python_m_share_an_entry_point():
@@ -173,15 +173,15 @@ def test_installed_command_and_python_m_share_an_entry_point():
 
 @pytest.mark.parametrize("words", [("verify", ""), ("cli", "--target", "", "ping")])
 def test_empty_target_does_not_fall_back_to_up(up, words):
-    answer = sturdis(*words)
-    assert (answer.returncode, error_code(answer)) == (2, "usage.address")
+    result = sturdis(*words)
+    assert (result.returncode, error_code(result)) == (2, "usage.address")
 
 
 @pytest.mark.slow
 def test_ambiguous_up_suggests_the_same_verb_with_a_target():
     ephemeral = ("--ephemeral", "--server", "embedded")
     with running(*ephemeral), running(*ephemeral):
-        answer = sturdis("cli", "ping")
-        assert error_code(answer) == "target.ambiguous"
-        do = answer.stderr.rpartition("\n    sturdis ")[2]
-        assert sturdis(*do.split(), "ping").stdout == "PONG\n"
+        result = sturdis("cli", "ping")
+        assert error_code(result) == "target.ambiguous"
+        command = result.stderr.rpartition("\n    sturdis ")[2]
+        assert sturdis(*command.split(), "ping").stdout == "PONG\n"

@@ -31,10 +31,10 @@ NOWHERE = {"KUBECONFIG": "/nonexistent/config"}
     ],
 )
 def test_rejects_conflicting_options_before_connecting(words, told):
-    answer = sturdis(*words, env=os.environ | NOWHERE)
-    assert answer.returncode == 2
-    assert error_code(answer).startswith("usage")
-    assert told in answer.stderr
+    result = sturdis(*words, env=os.environ | NOWHERE)
+    assert result.returncode == 2
+    assert error_code(result).startswith("usage")
+    assert told in result.stderr
 
 
 @pytest.mark.parametrize("verb", ["verify", "cli"])
@@ -42,16 +42,16 @@ def test_rejects_unknown_environment_first(verb, tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("name: redis\n")
     where = ("--context", "c", "--spec", str(spec), "--env", "nope")
-    answer = sturdis(verb, *where, *(["ping"] if verb == "cli" else []), env=os.environ | NOWHERE)
-    assert answer.returncode == 2
+    result = sturdis(verb, *where, *(["ping"] if verb == "cli" else []), env=os.environ | NOWHERE)
+    assert result.returncode == 2
 
 
 @pytest.mark.parametrize("verb", ["verify", "cli"])
 def test_without_a_kubeconfig_the_error_names_it(verb):
-    words = ("--context", "c", *(["ping"] if verb == "cli" else []))
-    answer = sturdis(verb, *words, env=os.environ | NOWHERE)
-    assert answer.returncode == 18
-    assert error_code(answer).startswith("cluster.")
+    args = ("--context", "c", *(["ping"] if verb == "cli" else []))
+    result = sturdis(verb, *args, env=os.environ | NOWHERE)
+    assert result.returncode == 18
+    assert error_code(result).startswith("cluster.")
 
 
 GONE = """\
@@ -66,9 +66,9 @@ contexts: [{name: gone, context: {cluster: gone, user: nobody}}]
 def test_reports_unreachable_api_server(tmp_path):
     config = tmp_path / "config"
     config.write_text(GONE)
-    for words in (("verify", "--context", "gone"), ("cli", "--context", "gone", "ping")):
-        answer = sturdis(*words, env=os.environ | {"KUBECONFIG": str(config)})
-        assert (answer.returncode, error_code(answer)) == (18, "cluster.unreachable")
+    for args in (("verify", "--context", "gone"), ("cli", "--context", "gone", "ping")):
+        result = sturdis(*args, env=os.environ | {"KUBECONFIG": str(config)})
+        assert (result.returncode, error_code(result)) == (18, "cluster.unreachable")
 
 
 def test_a_kubeconfig_may_come_through_a_pipe(tmp_path):
@@ -76,9 +76,9 @@ def test_a_kubeconfig_may_come_through_a_pipe(tmp_path):
     os.mkfifo(pipe)
     writing = threading.Thread(target=pipe.write_text, args=(GONE,))
     writing.start()
-    answer = sturdis("verify", "--context", "gone", env=os.environ | {"KUBECONFIG": str(pipe)})
+    result = sturdis("verify", "--context", "gone", env=os.environ | {"KUBECONFIG": str(pipe)})
     writing.join()
-    assert (answer.returncode, error_code(answer)) == (18, "cluster.unreachable")
+    assert (result.returncode, error_code(result)) == (18, "cluster.unreachable")
 
 
 @pytest.mark.parametrize(
@@ -92,9 +92,9 @@ def test_a_kubeconfig_may_come_through_a_pipe(tmp_path):
 def test_reports_invalid_current_context(tmp_path, words, text, told):
     config = tmp_path / "config"
     config.write_text(text)
-    answer = sturdis(*words, env=os.environ | {"KUBECONFIG": str(config)})
-    assert (answer.returncode, error_code(answer)) == (18, "cluster.kubeconfig")
-    assert told in answer.stderr
+    result = sturdis(*words, env=os.environ | {"KUBECONFIG": str(config)})
+    assert (result.returncode, error_code(result)) == (18, "cluster.kubeconfig")
+    assert told in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -111,10 +111,10 @@ def test_reports_invalid_current_context(tmp_path, words, text, told):
 def test_reports_invalid_kubeconfig(tmp_path, there, wrong):
     config = tmp_path / "config"
     config.write_text(GONE.replace(there, wrong))
-    answer = sturdis(
+    result = sturdis(
         "cli", "--context", "gone", "ping", env=os.environ | {"KUBECONFIG": str(config)}
     )
-    assert (answer.returncode, error_code(answer)) == (18, "cluster.kubeconfig")
+    assert (result.returncode, error_code(result)) == (18, "cluster.kubeconfig")
 
 
 def test_reports_login_helper_that_cannot_run(tmp_path):
@@ -123,12 +123,12 @@ def test_reports_login_helper_that_cannot_run(tmp_path):
     called = f"{{apiVersion: client.authentication.k8s.io/v1, command: {helper}}}"
     config = tmp_path / "config"
     config.write_text(GONE.replace("token: x", f"exec: {called}"))
-    answer = sturdis("verify", "--context", "gone", env=os.environ | {"KUBECONFIG": str(config)})
-    assert (answer.returncode, error_code(answer)) == (18, "cluster.kubeconfig")
-    assert "cannot log in: " in answer.stderr
+    result = sturdis("verify", "--context", "gone", env=os.environ | {"KUBECONFIG": str(config)})
+    assert (result.returncode, error_code(result)) == (18, "cluster.kubeconfig")
+    assert "cannot log in: " in result.stderr
 
 
 def test_reports_kubeconfig_that_is_a_folder(tmp_path):
-    answer = sturdis("apply", "--dry-run", env=os.environ | {"KUBECONFIG": str(tmp_path)})
-    assert (answer.returncode, error_code(answer)) == (18, "cluster.kubeconfig")
-    assert f"{tmp_path}: Is a directory" in answer.stderr
+    result = sturdis("apply", "--dry-run", env=os.environ | {"KUBECONFIG": str(tmp_path)})
+    assert (result.returncode, error_code(result)) == (18, "cluster.kubeconfig")
+    assert f"{tmp_path}: Is a directory" in result.stderr

@@ -52,11 +52,11 @@ SPEC_WORDS = "--context 'my ctx' --spec 'a b.yaml' --env stage"
 
 def parsed(command: str) -> dict[str, object]:
     """Parse a command of ours as the command line does; what it does not take is an error."""
-    program, verb, *words = shlex.split(command)
+    program, verb, *args = shlex.split(command)
     assert program == "sturdis"
     group = importlib.import_module(VERBS[verb][0]).command
-    found: dict[str, object] = group.make_context(verb, words, obj=Output()).params
-    return found
+    params: dict[str, object] = group.make_context(verb, args, obj=Output()).params
+    return params
 
 
 @pytest.mark.slow
@@ -65,23 +65,23 @@ def parsed(command: str) -> dict[str, object]:
 )
 @given(commands=SERVERS)
 def test_verbs_accept_suggested_server_options(verb, commands):
-    found = parsed(commands.sturdis(verb, *REST.get(verb, ())))
+    params = parsed(commands.sturdis(verb, *REST.get(verb, ())))
     if verb in {"cli", "copy", "doctor", "probe", "verify"}:
-        assert found["target"] == commands.address
-        assert found["password_file"] == commands.password_file
-        assert found["tls_ca"] == commands.tls.ca
+        assert params["target"] == commands.address
+        assert params["password_file"] == commands.password_file
+        assert params["tls_ca"] == commands.tls.ca
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", ["apply", "cli", "connect", "doctor", "grow", "render", "verify"])
 @given(commands=CLUSTERS)
 def test_verbs_accept_suggested_deployment_options(verb, commands):
-    found = parsed(commands.sturdis(verb, *REST.get(verb, ())))
-    assert found["environment"] == commands.environment
+    params = parsed(commands.sturdis(verb, *REST.get(verb, ())))
+    assert params["environment"] == commands.environment
     if verb != "render":
-        assert found["context"] == commands.context
+        assert params["context"] == commands.context
     if verb != "render" and commands.namespace != commands.spec_namespace:
-        assert found["namespace"] == commands.namespace
+        assert params["namespace"] == commands.namespace
 
 
 def test_a_namespace_is_named_only_if_it_differs_from_the_spec():
@@ -130,17 +130,17 @@ def as_typed(commands: list[str]) -> list[dict[str, object]]:
     """Let a shell split each command, and return the parameters that the command line reads."""
     script = 'sturdis() { printf "%s\\0" "$@"; printf "\\1"; }\n' + "\n".join(commands)
     printed = subprocess.run(["bash"], input=script.encode(), capture_output=True, check=True)
-    found = []
+    all_params = []
     for line in printed.stdout.decode(errors="surrogateescape").split("\0\1")[:-1]:
-        verb, *words = line.split("\0")
+        verb, *args = line.split("\0")
         command = importlib.import_module(VERBS[verb][0]).command
         if isinstance(command, click.Group):
-            verb, *words = words
+            verb, *args = args
             command = command.commands[verb]
-        found.append(command.make_context(verb, words, obj=Output()).params)
-    assert len(found) == len(commands)
-    assert not any(one.get("yes") for one in found)
-    return found
+        all_params.append(command.make_context(verb, args, obj=Output()).params)
+    assert len(all_params) == len(commands)
+    assert not any(params.get("yes") for params in all_params)
+    return all_params
 
 
 @pytest.mark.slow
@@ -151,13 +151,13 @@ def test_each_fix_names_only_its_queue_and_job(name):
         if has_scheme(queue.base):
             continue  # no queue may be named so on the command line
         problems = (Problem(kind, queue, 1, children=(name, "7"), first=name) for kind in Kind)
-        cures = [cure for problem in problems for cure in problem.cure if cure.words]
-        lines = [HERE.sturdis(" ".join(cure.words[:2]), *cure.words[2:]) for cure in cures]
-        for cure, found in zip(cures, as_typed(lines), strict=True):
-            (typed,) = found.get("queues") or (found["queue"],)
-            assert (named(typed), found["target"]) == (queue, HERE.address)
-            ids = {"retry": (name, "7"), "remove": (name,)}.get(cure.words[1], ())
-            assert found.get("ids", ()) == ids
+        fixes = [fix for problem in problems for fix in problem.fixes if fix.words]
+        lines = [HERE.sturdis(" ".join(fix.words[:2]), *fix.words[2:]) for fix in fixes]
+        for fix, params in zip(fixes, as_typed(lines), strict=True):
+            (typed,) = params.get("queues") or (params["queue"],)
+            assert (named(typed), params["target"]) == (queue, HERE.address)
+            ids = {"retry": (name, "7"), "remove": (name,)}.get(fix.words[1], ())
+            assert params.get("ids", ()) == ids
 
 
 @pytest.mark.parametrize("name", ODD)
@@ -168,15 +168,17 @@ def test_a_suggested_name_stays_a_name(name):
         queue_task(HERE, "promote", queue, name),
         queue_task(HERE, "find", queue, "--state", "failed"),
         HERE.sturdis("queues resume", name),
-        HERE.repeated("queues clean", "mails", name),
-        HERE.repeated("probe", name),
+        HERE.format_rerun("queues clean", "mails", name),
+        HERE.format_rerun("probe", name),
         HERE.redis("del", "key", name, db=3),
     ])  # fmt: skip
     assert {show["queue"], promote["queue"], find["queue"]} == {queue.base}
     assert (show["job"], promote["ids"], resume["queue"]) == (name, (name,), name)
     assert (clean["queues"], probe["queues"]) == (("mails", name), (name,))
     assert ("del", "key", name) in delete.values()
-    assert {one["target"] for one in (show, find, resume, clean, probe, delete)} == {HERE.address}
+    assert {params["target"] for params in (show, find, resume, clean, probe, delete)} == {
+        HERE.address
+    }
 
 
 @pytest.mark.parametrize("path", ODD)

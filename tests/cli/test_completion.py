@@ -16,10 +16,15 @@ from tests.support.cli_commands import COMMANDS
 from tests.support.running import sturdis, with_sturdis
 
 
-def offered(*words: str, **variables: str) -> list[str]:
+def offered(*args: str, **variables: str) -> list[str]:
     """Return what a new process offers for the last word."""
-    asked = {"_STURDIS_COMPLETE": "bash_complete", "COMP_WORDS": " ".join(("sturdis", *words))}
-    result = sturdis(env={**os.environ, **asked, "COMP_CWORD": str(len(words)), **variables})
+    completion_env = {
+        "_STURDIS_COMPLETE": "bash_complete",
+        "COMP_WORDS": " ".join(("sturdis", *args)),
+    }
+    result = sturdis(
+        env={**os.environ, **completion_env, "COMP_CWORD": str(len(args)), **variables}
+    )
     assert (result.returncode, result.stderr) == (0, "")
     return [line.partition(",")[2] for line in result.stdout.split()]
 
@@ -38,20 +43,20 @@ def values(words, incomplete):
 @pytest.mark.pure
 @pytest.mark.parametrize("path", COMMANDS)
 def test_completes_every_command_option_and_choice(path, capsys):
-    words = path.split()
-    for depth, word in enumerate(words):
-        assert word in values(words[:depth], word[:1])
-    options = [one for one in COMMANDS[path].params if isinstance(one, click.Option)]
-    for option in (one for one in options if not one.hidden):
+    args = path.split()
+    for depth, word in enumerate(args):
+        assert word in values(args[:depth], word[:1])
+    options = [param for param in COMMANDS[path].params if isinstance(param, click.Option)]
+    for option in (param for param in options if not param.hidden):
         name = max(option.opts, key=len)
-        assert name in values(words, name[:3])
+        assert name in values(args, name[:3])
         value = [] if option.is_flag else ["x"]
-        assert "--help" in values([*words, name, *value], "--h")
+        assert "--help" in values([*args, name, *value], "--h")
         if value:
-            assert values([*words, name], "") >= set(getattr(option.type, "choices", ()))
+            assert values([*args, name], "") >= set(getattr(option.type, "choices", ()))
         if value and option.metavar in {"FILE", "DIR", "PATH", "STORE"}:
-            assert {item.type for item in items([*words, name], "")} & {"file", "dir"}, name
-    items(words, "")
+            assert {item.type for item in items([*args, name], "")} & {"file", "dir"}, name
+    items(args, "")
     assert capsys.readouterr() == ("", "")
 
 
@@ -79,8 +84,8 @@ def test_completes_drills_environments_and_contexts(tmp_path):
 def test_does_not_connect():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"redis://127.0.0.1:{listener.getsockname()[1]}"
-        for words in (("probe",), ("queues", "show"), ("archive", "status"), ("restore",)):
-            offered(*words, url, "m", REDIS_URL=url, STURDIS_TARGET=url)
+        for args in (("probe",), ("queues", "show"), ("archive", "status"), ("restore",)):
+            offered(*args, url, "m", REDIS_URL=url, STURDIS_TARGET=url)
         listener.settimeout(0)
         with pytest.raises(BlockingIOError):
             listener.accept()

@@ -50,8 +50,8 @@ def safe_log(stderr):
     return log
 
 
-def logged(*words, **environ):
-    return safe_log(sturdis("--debug", *words, env=os.environ | environ).stderr)
+def logged(*args, **environ):
+    return safe_log(sturdis("--debug", *args, env=os.environ | environ).stderr)
 
 
 @pytest.mark.slow
@@ -68,10 +68,10 @@ def logged(*words, **environ):
 def test_the_log_is_the_only_difference(url, line, variable):
     arguments = (url, "missing", "--json")
     plain = sturdis("queues", "pause", *arguments, env=os.environ | {"STURDIS_DEBUG": "0"})
-    done = sturdis(*line.split(), *arguments, env=os.environ | {"STURDIS_DEBUG": variable})
-    assert (done.returncode, done.stdout) == (plain.returncode, plain.stdout)
-    assert LINE.sub("", done.stderr) == plain.stderr
-    assert safe_log(done.stderr).count("queues pause, options:") == 1
+    result = sturdis(*line.split(), *arguments, env=os.environ | {"STURDIS_DEBUG": variable})
+    assert (result.returncode, result.stdout) == (plain.returncode, plain.stdout)
+    assert LINE.sub("", result.stderr) == plain.stderr
+    assert safe_log(result.stderr).count("queues pause, options:") == 1
 
 
 def test_doctor_logs_its_inputs_its_requests_and_its_decisions(server, url, home):
@@ -127,8 +127,8 @@ def test_watch_logs_why_an_alert_is_held_back_and_then_sent(server, url):
     server.call_all(waiting("mails", 5))
     with hook() as receiver:
         secret_url = f"{receiver.url}/{MARKER}"
-        words = ("watch", url, "--once", "--state", "state", "--notify", secret_url)
-        log = "\n".join(logged(*words, "--heartbeat", secret_url) for _round in range(2))
+        args = ("watch", url, "--once", "--state", "state", "--notify", secret_url)
+        log = "\n".join(logged(*args, "--heartbeat", secret_url) for _round in range(2))
     assert "workers.none" in "".join(receiver.bodies)
     decisions = r"(?s)workers.none on bull:mails: not sent.*workers.none on bull:mails: to be sent"
     assert re.search(decisions, log)
@@ -157,8 +157,8 @@ def test_a_loss_and_its_restore_are_explained(server, url, mode, reason, tmp_pat
         for number in range(20):
             job = f"'{MARKER}', {{ text: '{MARKER}' }}, {{ jobId: '{MARKER}{number}' }}"
             application(f"await queue('mails').add({job});")
-        words = ("archive", "run", url, store, *mode, "--debug")
-        backup = preloaded.Process(words, stdout=file, stderr=file)
+        args = ("archive", "run", url, store, *mode, "--debug")
+        backup = preloaded.Process(args, stdout=file, stderr=file)
         try:
             wait_until(lambda: sturdis("archive", "status", url, store).returncode == 0, "a backup")
             application("await queue('mails').drain();")
@@ -178,21 +178,21 @@ def test_a_loss_and_its_restore_are_explained(server, url, mode, reason, tmp_pat
 @pytest.mark.slow
 def test_ignore_rules_and_a_loss_are_logged_by_watch_and_verify(server, url):
     server.call_all(waiting("mails", 20))
-    words = ("watch", url, "--once", "--state", "state", "--ignore", "workers.none")
-    assert "workers.none on bull:mails: not sent, because an ignore rule matches" in logged(*words)
+    args = ("watch", url, "--once", "--state", "state", "--ignore", "workers.none")
+    assert "workers.none on bull:mails: not sent, because an ignore rule matches" in logged(*args)
     server.call("DEL", *server.call("KEYS", "bull:mails:*"))
-    assert "jobs.lost on bull:mails: to be sent, lost_jobs=20" in logged(*words)
+    assert "jobs.lost on bull:mails: to be sent, lost_jobs=20" in logged(*args)
     log = logged("verify", url, "--ignore", "persistence.appendonly")
     assert "persistence.appendonly on the server: not counted, because an ignore rule" in log
 
 
 def test_a_retry_is_logged(server):
-    link = ReconnectingLink(Address(LOOPBACK, server.port))
+    conn = ReconnectingLink(Address(LOOPBACK, server.port))
     with captured_log() as lines:
-        link.call_all([("DBSIZE",)])
+        conn.call_all([("DBSIZE",)])
         server.call("CLIENT", "KILL", "TYPE", "normal")
-        assert link.call_all([("DBSIZE",)]) == [0]
-        link.close()
+        assert conn.call_all([("DBSIZE",)]) == [0]
+        conn.close()
     assert "retrying on a new connection after target.lost" in lines
 
 
@@ -209,8 +209,8 @@ def test_the_library_configures_nothing(url):
         "logger = logging.getLogger('sturdis');"
         "print(logger.level, logger.handlers, logging.root.handlers)"
     )
-    done = python(program, url, STURDIS_DEBUG="1")
-    assert (done.stdout, done.stderr) == ("0 [] []\n", "")
+    result = python(program, url, STURDIS_DEBUG="1")
+    assert (result.stdout, result.stderr) == ("0 [] []\n", "")
 
 
 @pytest.mark.slow

@@ -52,5 +52,5 @@ def test_only_commands_that_change_data_repeat_the_address(tmp_path):
         assert "sturdis queues show QUEUE" in result.stdout
         checks = sturdis("verify", "--json", cwd=tmp_path).stdout
         assert f"sturdis cli {url} config set maxmemory-policy noeviction" in checks
-        refused = sturdis("queues", "pause", "mails", "--json", cwd=tmp_path)
-        assert json.loads(refused.stdout)["error"]["code"] == "target.none"
+        pause_result = sturdis("queues", "pause", "mails", "--json", cwd=tmp_path)
+        assert json.loads(pause_result.stdout)["error"]["code"] == "target.none"

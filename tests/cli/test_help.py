@@ -33,15 +33,19 @@ LEAVES = {path: ctx for path, ctx in COMMANDS.items() if not isinstance(ctx.comm
 
 
 def options(ctx):
-    return [one for one in ctx.command.params if isinstance(one, click.Option) and not one.hidden]
+    return [
+        param
+        for param in ctx.command.params
+        if isinstance(param, click.Option) and not param.hidden
+    ]
 
 
 def names(ctx):
-    return {name for one in options(ctx) for name in one.opts}
+    return {name for param in options(ctx) for name in param.opts}
 
 
-def printed(capsys, *words):
-    status = main.run(list(words))
+def printed(capsys, *args):
+    status = main.run(list(args))
     return status, *capsys.readouterr()
 
 
@@ -126,26 +130,26 @@ def test_synonym_suggests_the_command_and_runs_nothing(capsys, word, hint):
 
 
 def test_every_hint_names_a_command_and_options_that_exist():
-    assert not {word for words in suggestions.HINTS for word in words} & {
+    assert not {word for synonyms in suggestions.HINTS for word in synonyms} & {
         *main.VERBS,
         *main.ALIASES,
     }
     tasks = [f"sturdis queues {task}" for task in suggestions.QUEUE_TASKS]
     for hint in (*suggestions.HINTS.values(), *tasks):
         for line in re.findall(r"sturdis(?: [^ ,\n]+)+", hint):
-            words = shlex.split(line)
-            path = " ".join(word for word in words if re.fullmatch("[a-z]+", word))
-            flags = {word for word in words if word.startswith("-")} - {"--help"}
+            args = shlex.split(line)
+            path = " ".join(word for word in args if re.fullmatch("[a-z]+", word))
+            flags = {word for word in args if word.startswith("-")} - {"--help"}
             assert flags <= names(COMMANDS[path]), line
 
 
 def test_shared_options_are_listed_and_described_in_their_topic(capsys):
     topic = printed(capsys, "help", "targets")[1]
     for ctx in LEAVES.values():
-        shown = re.findall(r"-[\w-]+", ctx.get_help())
-        assert names(ctx) <= set(shown), ctx.command_path
-        for one in options(ctx):
-            assert not isinstance(one, layout.SharedOption) or one.opts[-1] in topic
+        documented = re.findall(r"-[\w-]+", ctx.get_help())
+        assert names(ctx) <= set(documented), ctx.command_path
+        for param in options(ctx):
+            assert not isinstance(param, layout.SharedOption) or param.opts[-1] in topic
 
 
 COMPANIONS = {
@@ -180,9 +184,9 @@ def test_placeholders_are_consistent():
     unknown = {
         (path, word)
         for path, ctx in LEAVES.items()
-        for one in ctx.command.params
-        if not getattr(one, "is_flag", False) and not getattr(one, "hidden", False)
-        for word in re.findall(r"\b[A-Z]+\b", one.make_metavar(ctx))
+        for param in ctx.command.params
+        if not getattr(param, "is_flag", False) and not getattr(param, "hidden", False)
+        for word in re.findall(r"\b[A-Z]+\b", param.make_metavar(ctx))
         if word not in PLACEHOLDERS
     }
     assert not unknown
@@ -190,10 +194,10 @@ def test_placeholders_are_consistent():
 
 def test_every_option_has_a_sentence_with_its_default_in_parentheses():
     odd = [
-        (path, one.opts[-1], one.help)
+        (path, param.opts[-1], param.help)
         for path, ctx in LEAVES.items()
-        for one in options(ctx)
-        if not (one.help or "").endswith(".") or re.search(r"(?i)(?<!\()default:", one.help)
+        for param in options(ctx)
+        if not (param.help or "").endswith(".") or re.search(r"(?i)(?<!\()default:", param.help)
     ]
     assert not odd
 

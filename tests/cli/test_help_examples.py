@@ -39,13 +39,13 @@ EXIT_CODES = {"verify": (0, 1, 3), "doctor": (0, 1, 3), "probe": (1,), "restore"
 @pytest.mark.pure
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_example_is_accepted(example):
-    command, ctx, name, words = main.group, None, "sturdis", shlex.split(example)
+    command, ctx, name, args = main.group, None, "sturdis", shlex.split(example)
     while isinstance(command, click.Group):
-        ctx = command.make_context(name, [*words], ctx, obj=Output())
-        if not command.get_command(ctx, words[0]):
-            words = ["list", *words]
-        name, command, words = command.resolve_command(ctx, words)
-    assert not command.make_context(name, words, ctx).args
+        ctx = command.make_context(name, [*args], ctx, obj=Output())
+        if not command.get_command(ctx, args[0]):
+            args = ["list", *args]
+        name, command, args = command.resolve_command(ctx, args)
+    assert not command.make_context(name, args, ctx).args
 
 
 @pytest.mark.slow
@@ -67,9 +67,9 @@ def test_examples_run_in_their_order(tmp_path):
         for example in dict.fromkeys(EXAMPLES):
             if example.startswith(ONLY_PARSED) or example == NEEDS_A_TERMINAL:
                 continue
-            words = [addresses.get(word, word) for word in shlex.split(example)]
-            result = sturdis(*words, cwd=tmp_path)
+            args = [addresses.get(word, word) for word in shlex.split(example)]
+            result = sturdis(*args, cwd=tmp_path)
             if "error[usage.not_agreed]" in result.stderr:  # the user would answer "y"
-                result = sturdis(*words, "--yes", cwd=tmp_path)
-            expected = EXIT_CODES.get(words[0], (0,))
+                result = sturdis(*args, "--yes", cwd=tmp_path)
+            expected = EXIT_CODES.get(args[0], (0,))
             assert result.returncode in expected, (example, result.stdout, result.stderr)

@@ -18,33 +18,33 @@ NO_THREADS = "ulimit -s 4000000; ulimit -v 2000000"
 
 
 def test_simultaneous_signals_count_once():
-    heard: list[StopRequested] = []
+    events: list[StopRequested] = []
     moments = iter([10.0, 10.001, 12.0, 12.05])
-    with host.emitted(heard.append, lambda: next(moments)):
+    with host.emitted(events.append, lambda: next(moments)):
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
             signal.raise_signal(number)
     terminate, interrupt = StopRequested(signal.SIGTERM), StopRequested(signal.SIGINT)
-    assert heard == [terminate, terminate, interrupt]
+    assert events == [terminate, terminate, interrupt]
 
 
 def test_second_hangup_does_not_kill_the_server():
-    heard: list[StopRequested] = []
+    events: list[StopRequested] = []
     moments = iter([10.0, 11.0])
-    with host.emitted(heard.append, lambda: next(moments)):
+    with host.emitted(events.append, lambda: next(moments)):
         signal.raise_signal(signal.SIGHUP)
         signal.raise_signal(signal.SIGHUP)
-    assert heard == [StopRequested(signal.SIGHUP)]
+    assert events == [StopRequested(signal.SIGHUP)]
 
 
 @pytest.mark.slow
 @pytest.mark.tier("address-limit")
 def test_thread_limit_gives_a_clean_error_and_no_leftovers(tmp_path):
-    answer = subprocess.run(
+    result = subprocess.run(
         ["sh", "-c", f'{NO_THREADS}; exec "$@"', "sh", *STURDIS, "up", "--ephemeral"],
         env={**os.environ, "TMPDIR": str(tmp_path)},
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert (answer.returncode, error_code(answer)) == (17, "machine.exhausted")
+    assert (result.returncode, error_code(result)) == (17, "machine.exhausted")
     assert list(tmp_path.iterdir()) == []
 
 
@@ -53,14 +53,14 @@ def test_recognises_a_sentinel(tmp_path):
     as_sentinel = f'exec "$0" {tmp_path}/sentinel.conf "$@" --sentinel'
     with start_server(tmp_path / "data", before=("sh", "-c", as_sentinel)) as server:
         address = f"redis://127.0.0.1:{server.port}"
-        answer = sturdis("verify", address)
-    assert (answer.returncode, error_code(answer)) == (13, "target.sentinel")
-    assert f"{address} is a Sentinel that does not monitor any master" in answer.stderr
+        result = sturdis("verify", address)
+    assert (result.returncode, error_code(result)) == (13, "target.sentinel")
+    assert f"{address} is a Sentinel that does not monitor any master" in result.stderr
 
 
 def test_rejects_folder_name_with_a_newline(tmp_path):
-    answer = sturdis("up", "--data", str(tmp_path / "two\nlines"))
-    assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
+    result = sturdis("up", "--data", str(tmp_path / "two\nlines"))
+    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
     assert list(tmp_path.iterdir()) == []
 
 
@@ -69,15 +69,15 @@ def test_rejects_folder_name_with_a_newline(tmp_path):
 def test_user_without_a_home_can_inspect_and_copy_but_must_name_a_folder(tmp_path):
     homeless = ("unshare", "--user", "--map-user=12345", "env", "-u", "HOME")
 
-    def run(*words: str) -> subprocess.CompletedProcess[str]:
+    def run(*args: str) -> subprocess.CompletedProcess[str]:
         environ = {name: value for name, value in os.environ.items() if "XDG" not in name}
-        command = [*homeless, *STURDIS, *words]
+        command = [*homeless, *STURDIS, *args]
         return subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
 
     assert error_code(run("verify", "redis://127.0.0.1:1")) == "target.unreachable"
-    refused = run("up")
-    assert error_code(refused) == "data.not_writable"
-    assert "sturdis up --data DIR" in refused.stderr
+    result = run("up")
+    assert error_code(result) == "data.not_writable"
+    assert "sturdis up --data DIR" in result.stderr
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         url = f"redis://127.0.0.1:{server.port}"
         copied = run("copy", "--target", url, str(tmp_path / "copy"))

@@ -25,17 +25,17 @@ def cases(path) -> dict[str, list[str]]:
 def test_the_file_holds_every_check_beside_the_json(tmp_path):
     path = tmp_path / "v.xml"
     with start_server(tmp_path / "server") as server:
-        answer = sturdis("verify", f"redis://127.0.0.1:{server.port}", "--json", "--junit", path)
-    report = json.loads(answer.stdout)
-    assert (answer.returncode, answer.stderr) == (1, "")
+        result = sturdis("verify", f"redis://127.0.0.1:{server.port}", "--json", "--junit", path)
+    report = json.loads(result.stdout)
+    assert (result.returncode, result.stderr) == (1, "")
     tag = {"fail": ["failure"], "unknown": ["skipped"], "n/a": ["skipped"]}
     assert cases(path) == {
-        one["id"]: [*tag.get(one["verdict"], []), "system-out"] for one in report["checks"]
+        check["id"]: [*tag.get(check["verdict"], []), "system-out"] for check in report["checks"]
     }
     umask = os.umask(0)
     os.umask(umask)
     assert stat.S_IMODE(path.stat().st_mode) == 0o666 & ~umask
-    assert sorted(one.name for one in tmp_path.iterdir()) == ["server", "v.xml"]
+    assert sorted(entry.name for entry in tmp_path.iterdir()) == ["server", "v.xml"]
 
 
 def test_an_older_file_is_replaced_when_nothing_could_be_checked(tmp_path):
@@ -43,8 +43,8 @@ def test_an_older_file_is_replaced_when_nothing_could_be_checked(tmp_path):
     path.write_text("<older/>")
     link = tmp_path / "link.xml"
     link.symlink_to(path)
-    answer = sturdis("verify", NOWHERE, "--junit", link)
-    assert (answer.returncode, error_code(answer)) == (13, "target.unreachable")
+    result = sturdis("verify", NOWHERE, "--junit", link)
+    assert (result.returncode, error_code(result)) == (13, "target.unreachable")
     assert cases(path) == {"target": ["error"]}
     assert link.is_symlink()
 
@@ -61,9 +61,9 @@ def test_does_not_write_through_a_planted_symlink(tmp_path):
 @pytest.mark.parametrize("name", ["missing/v.xml", "", ".", "x\n" + "y" * 300])
 def test_unwritable_file_keeps_the_verdict(tmp_path, name):
     with running("--ephemeral", "--server", "embedded"):
-        answer = sturdis("verify", "--junit", name, cwd=tmp_path)
-        assert (answer.returncode, error_code(answer)) == (15, "output.file")
-        assert answer.stdout.startswith("No problems found\n")
+        result = sturdis("verify", "--junit", name, cwd=tmp_path)
+        assert (result.returncode, error_code(result)) == (15, "output.file")
+        assert result.stdout.startswith("No problems found\n")
     unreached = sturdis("verify", NOWHERE, "--junit", name, cwd=tmp_path)
     assert (unreached.returncode, error_code(unreached)) == (13, "target.unreachable")
     assert unreached.stderr.startswith("warning: cannot write the file")
@@ -73,13 +73,13 @@ def test_unwritable_file_keeps_the_verdict(tmp_path, name):
 @pytest.mark.slow
 def test_reports_unwritable_folder(tmp_path):
     tmp_path.chmod(0o500)
-    answer = sturdis_of_an_ordinary_user("verify", NOWHERE, "--junit", str(tmp_path / "v.xml"))
-    assert answer.returncode == 13
-    assert "Permission denied" in answer.stderr
+    result = sturdis_of_an_ordinary_user("verify", NOWHERE, "--junit", str(tmp_path / "v.xml"))
+    assert result.returncode == 13
+    assert "Permission denied" in result.stderr
 
 
 def test_special_file_is_written_to_and_not_replaced(tmp_path):
-    answer = sturdis("verify", NOWHERE, "--junit", "/dev/stdout")
-    assert answer.stdout.startswith("<?xml")
+    result = sturdis("verify", NOWHERE, "--junit", "/dev/stdout")
+    assert result.stdout.startswith("<?xml")
     sturdis("verify", NOWHERE, "--junit", "/dev/null")
     assert stat.S_ISCHR(Path("/dev/null").stat().st_mode)

@@ -56,14 +56,14 @@ def suite_of(text: str) -> ET.Element:
 @given(FINDINGS)
 def test_any_report_is_well_formed_and_every_check_has_its_case(findings):
     suite = suite_of(junit.of_report(Report("redis://h:1", findings)))
-    wanted = {
+    expected_tags = {
         Verdict.FAIL: ["failure"],
         Verdict.UNKNOWN: ["skipped"],
         Verdict.NOT_APPLICABLE: ["skipped"],
     }
     for finding, case in zip(findings, suite.findall("testcase"), strict=True):
         tags = [child.tag for child in case]
-        assert tags == [*wanted.get(finding.verdict, []), "system-out"]
+        assert tags == [*expected_tags.get(finding.verdict, []), "system-out"]
 
 
 def finding(verdict: Verdict) -> Finding:
@@ -73,16 +73,18 @@ def finding(verdict: Verdict) -> Finding:
 
 
 def test_each_verdict_appears_in_its_case():
-    suite = suite_of(junit.of_report(Report("unix:///r?db=1", [finding(one) for one in Verdict])))
-    told = {case.findtext("system-out", "").partition(":")[0]: case for case in suite[1:]}
-    assert set(told) == {"pass", "warn", "unknown", "fail", "n/a"}
-    (skipped,) = told["unknown"].iter("skipped")
-    (failure,) = told["fail"].iter("failure")
+    suite = suite_of(
+        junit.of_report(Report("unix:///r?db=1", [finding(verdict) for verdict in Verdict]))
+    )
+    cases = {case.findtext("system-out", "").partition(":")[0]: case for case in suite[1:]}
+    assert set(cases) == {"pass", "warn", "unknown", "fail", "n/a"}
+    (skipped,) = cases["unknown"].iter("skipped")
+    (failure,) = cases["fail"].iter("failure")
     assert skipped.attrib == {"message": "seen & <that>"}
     assert failure.attrib == {"type": "fail", "message": "seen & <that>"}
-    assert "Fix: set it" in (told["fail"].findtext("failure") or "")
-    assert "Fix: set it" in told["warn"].findtext("system-out", "")
-    properties = {one.attrib["name"]: one.attrib["value"] for one in suite.iter("property")}
+    assert "Fix: set it" in (cases["fail"].findtext("failure") or "")
+    assert "Fix: set it" in cases["warn"].findtext("system-out", "")
+    properties = {prop.attrib["name"]: prop.attrib["value"] for prop in suite.iter("property")}
     assert properties == {"target": "unix:///r?db=1", "verdict": "fail"}
 
 

@@ -33,7 +33,7 @@ def test_recognises_commands_that_may_hold_a_password(line, secret):
 
 @pytest.mark.tier("embedded")
 def test_a_prompt_answers_and_remembers_no_password(tmp_path):
-    typed = ["set k 'a b'", "config set requirepass s3cr3t", "get 'k", "select 2", "subscribe x"]
+    lines = ["set k 'a b'", "config set requirepass s3cr3t", "get 'k", "select 2", "subscribe x"]
     leader, follower = pty.openpty()
     environ = {**os.environ, "HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path)}
     with start_server(tmp_path / "data") as server:
@@ -43,25 +43,25 @@ def test_a_prompt_answers_and_remembers_no_password(tmp_path):
             env=environ,
         ) as process:  # fmt: skip
             os.close(follower)
-            shown = b""
-            for line in [*typed, "exit"]:
-                while not shown.endswith(b"> "):
-                    shown += os.read(leader, 1000)
+            output = b""
+            for line in [*lines, "exit"]:
+                while not output.endswith(b"> "):
+                    output += os.read(leader, 1000)
                 os.write(leader, f"{line}\n".encode())
-                shown += os.read(leader, 1)
+                output += os.read(leader, 1)
             read_until_closed(leader)
             assert process.wait() == 0
     os.close(leader)
-    text = shown.decode()
+    text = output.decode()
     assert "OK" in text
     assert "cannot parse the command" in text
     assert f"{url}[2]> " in text
     assert "subscribe x is not supported" in text
-    kept = (tmp_path / "sturdis" / "cli_history").read_text().replace("\\040", " ")  # libedit
-    assert "set k 'a b'" in kept
-    assert "s3cr3t" not in kept
+    history = (tmp_path / "sturdis" / "cli_history").read_text().replace("\\040", " ")  # libedit
+    assert "set k 'a b'" in history
+    assert "s3cr3t" not in history
 
 
 def test_without_a_terminal_a_command_is_needed():
-    answer = sturdis("cli", "--target", "redis://127.0.0.1:1")
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
+    result = sturdis("cli", "--target", "redis://127.0.0.1:1")
+    assert (result.returncode, error_code(result)) == (2, "usage")

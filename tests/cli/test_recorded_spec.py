@@ -28,13 +28,13 @@ def clone(tmp_path):
     return tmp_path
 
 
-def run(directory, *words, **environ):
-    return sturdis(*words, cwd=directory, env=os.environ | NO_CLUSTER | environ)
+def run(directory, *args, **environ):
+    return sturdis(*args, cwd=directory, env=os.environ | NO_CLUSTER | environ)
 
 
-def render_another(directory, *words):
+def render_another(directory, *args):
     (directory / "cache.yaml").write_text("name: cache\ngitops: {application: false}\n")
-    assert run(directory, "render", "--spec", "cache.yaml", *words).returncode == 0
+    assert run(directory, "render", "--spec", "cache.yaml", *args).returncode == 0
 
 
 @pytest.mark.slow
@@ -44,9 +44,9 @@ def test_advice_repeats_the_recorded_spec_and_the_deployed_environment(clone):
     stateful_set = objects.deployment(prod)["statefulset.yaml"]
     stateful_set["metadata"]["annotations"] = {TRACKING_ID: "redis:apps/StatefulSet:redis/redis"}
     with holding([stateful_set], clone) as kubeconfig:
-        answer = run(clone, "doctor", "--context", "there", "--json", KUBECONFIG=str(kubeconfig))
-    assert answer.stderr.startswith(NOTICE)
-    (missing_pod,) = json.loads(answer.stdout)["findings"]
+        result = run(clone, "doctor", "--context", "there", "--json", KUBECONFIG=str(kubeconfig))
+    assert result.stderr.startswith(NOTICE)
+    (missing_pod,) = json.loads(result.stdout)["findings"]
     assert "--context there --spec apps/sturdis.yaml --env prod" in missing_pod["do"]
 
 
@@ -65,17 +65,17 @@ def test_advice_repeats_the_recorded_spec_and_the_deployed_environment(clone):
     ],
 )
 def test_commands_with_a_context_say_once_which_spec_they_use(line, clone):
-    answer = run(clone, *line.split())
-    assert answer.stderr.startswith(NOTICE)
-    assert answer.stderr.count(NOTICE) == 1
-    assert answer.returncode == CLUSTER_ERROR
+    result = run(clone, *line.split())
+    assert result.stderr.startswith(NOTICE)
+    assert result.stderr.count(NOTICE) == 1
+    assert result.returncode == CLUSTER_ERROR
 
 
 @pytest.mark.parametrize("line", ["apply", "apply --prepare --context c", "grow --yes"])
 def test_commands_that_deploy_ask_for_the_spec(line, clone):
-    answer = run(clone, *line.split())
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert "pass --spec apps/sturdis.yaml. " in answer.stderr
+    result = run(clone, *line.split())
+    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert "pass --spec apps/sturdis.yaml. " in result.stderr
     for spec in ("apps/sturdis.yaml", os.devnull):
         assert run(clone, *line.split(), "--spec", spec).returncode == CLUSTER_ERROR
 
@@ -84,9 +84,9 @@ def test_commands_that_deploy_ask_for_the_spec(line, clone):
 @pytest.mark.parametrize("form", [(), ("--helm",)])
 def test_several_specs_are_listed(form, clone):
     render_another(clone, *form)
-    answer = run(clone, "verify", "--context", "c")
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert "pass --spec apps/sturdis.yaml or --spec cache.yaml. " in answer.stderr
+    result = run(clone, "verify", "--context", "c")
+    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert "pass --spec apps/sturdis.yaml or --spec cache.yaml. " in result.stderr
 
 
 @pytest.mark.parametrize("command", ["verify", "apply"])
@@ -94,16 +94,16 @@ def test_several_specs_are_listed(form, clone):
 def test_the_usual_places_come_first(source, command, clone):
     (clone / source).write_text("name: Not A Name\n")
     environ = {source: source} if source == "STURDIS_SPEC" else {}
-    answer = run(clone, command, "--context", "c", **environ)
-    assert error_code(answer) == "spec.invalid"
-    assert "apps/sturdis.yaml" not in answer.stderr
+    result = run(clone, command, "--context", "c", **environ)
+    assert error_code(result) == "spec.invalid"
+    assert "apps/sturdis.yaml" not in result.stderr
 
 
 def test_a_chart_rendered_from_the_defaults_keeps_the_defaults(clone):
     assert run(clone, "render", "--helm").returncode == 0
-    answer = run(clone, "apply")
-    assert answer.returncode == CLUSTER_ERROR
-    assert "apps/sturdis.yaml" not in answer.stderr
+    result = run(clone, "apply")
+    assert result.returncode == CLUSTER_ERROR
+    assert "apps/sturdis.yaml" not in result.stderr
 
 
 @pytest.mark.slow
@@ -111,9 +111,9 @@ def test_commands_without_a_cluster_ignore_the_recorded_spec(clone):
     (clone / "apps/sturdis.yaml").write_text("name: Not A Name\n")
     script = "sturdis verify $REDIS_URL; sturdis doctor $REDIS_URL"
     path = with_sturdis()["PATH"]
-    answer = run(clone, "up", "--ephemeral", "--", "sh", "-c", script, PATH=path)
-    assert answer.returncode == 0, answer.stdout + answer.stderr
-    assert "apps/sturdis.yaml" not in answer.stdout + answer.stderr
+    result = run(clone, "up", "--ephemeral", "--", "sh", "-c", script, PATH=path)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "apps/sturdis.yaml" not in result.stdout + result.stderr
 
 
 @pytest.mark.pure

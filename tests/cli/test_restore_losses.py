@@ -21,75 +21,83 @@ embedded = pytest.mark.tier("embedded")
 
 
 @pytest.fixture(params=[Stream, Exports])
-def site(request, tmp_path):
+def backup_env(request, tmp_path):
     with ExitStack() as stack:
-        site = request.param(tmp_path, stack)
+        backup_env = request.param(tmp_path, stack)
         for queue, jobs in (("orders", 30), ("mails", 5)):
-            with site.backed_up():
-                site.plant(queue, jobs)
-            site.server.call("FLUSHALL")
-        with site.backed_up():
-            site.plant("newer", 2)
-        yield site
+            with backup_env.backed_up():
+                backup_env.plant(queue, jobs)
+            backup_env.server.call("FLUSHALL")
+        with backup_env.backed_up():
+            backup_env.plant("newer", 2)
+        yield backup_env
 
 
-def restore(site, *options):
-    return sturdis("restore", site.address, "--into", site.url, *options)
+def restore(backup_env, *options):
+    return sturdis("restore", backup_env.address, "--into", backup_env.url, *options)
 
 
-def ids(site):
-    return [loss["loss"] for loss in site.status()["open_losses"]]
+def ids(backup_env):
+    return [loss["loss"] for loss in backup_env.status()["open_losses"]]
 
 
 @pytest.mark.slow
 @embedded
-def test_restores_one_loss_and_acknowledges_the_other(site):
-    orders, mails = ids(site)
-    with site.backed_up():
-        done = restore(site, "--loss", orders, "--yes")
-    assert done.returncode == 0, done.stderr
-    assert re.search(r"^30 jobs will be restored\n(.*\n)*orders +30$", done.stderr, re.MULTILINE)
-    assert done.stdout.startswith("Restored 30 jobs\n")
-    assert (site.unfinished("orders"), site.unfinished("mails"), ids(site)) == (30, 0, [mails])
+def test_restores_one_loss_and_acknowledges_the_other(backup_env):
+    orders, mails = ids(backup_env)
+    with backup_env.backed_up():
+        process = restore(backup_env, "--loss", orders, "--yes")
+    assert process.returncode == 0, process.stderr
+    assert re.search(r"^30 jobs will be restored\n(.*\n)*orders +30$", process.stderr, re.MULTILINE)
+    assert process.stdout.startswith("Restored 30 jobs\n")
+    assert (backup_env.unfinished("orders"), backup_env.unfinished("mails"), ids(backup_env)) == (
+        30,
+        0,
+        [mails],
+    )
 
-    assert error_code(restore(site, "--loss", orders, "--yes")) == "usage"
-    assert sturdis("archive", "accept", site.address, "--loss", mails).stdout.startswith(
+    assert error_code(restore(backup_env, "--loss", orders, "--yes")) == "usage"
+    assert sturdis("archive", "accept", backup_env.address, "--loss", mails).stdout.startswith(
         "Acknowledged 1 loss\n"
     )
-    nothing = restore(site, "--loss", "all", "--yes")
+    nothing = restore(backup_env, "--loss", "all", "--yes")
     assert (nothing.returncode, nothing.stdout.split("\n")[0]) == (0, "No losses to restore")
-    assert site.unfinished("mails") == 0
+    assert backup_env.unfinished("mails") == 0
 
 
 @pytest.mark.slow
 @embedded
-def test_restores_all_losses_with_one_json_document(site):
-    orders, mails = ids(site)
-    with site.backed_up():
-        assert "error[usage.not_agreed]" in restore(site, "--loss", "all").stderr
-        done = restore(site, "--loss", "all", "--yes", "--json")
-    result = json.loads(done.stdout)
-    assert (done.returncode, result["unfinished_jobs"], result["stuck"]) == (0, 35, [])
-    assert [(one["loss"], one["jobs"]) for one in result["losses"]] == [(mails, 5), (orders, 30)]
-    assert (site.unfinished("orders"), site.unfinished("mails")) == (30, 5)
+def test_restores_all_losses_with_one_json_document(backup_env):
+    orders, mails = ids(backup_env)
+    with backup_env.backed_up():
+        assert "error[usage.not_agreed]" in restore(backup_env, "--loss", "all").stderr
+        process = restore(backup_env, "--loss", "all", "--yes", "--json")
+    result = json.loads(process.stdout)
+    assert (process.returncode, result["unfinished_jobs"], result["stuck"]) == (0, 35, [])
+    assert [(loss["loss"], loss["jobs"]) for loss in result["losses"]] == [(mails, 5), (orders, 30)]
+    assert (backup_env.unfinished("orders"), backup_env.unfinished("mails")) == (30, 5)
 
 
 @pytest.mark.slow
 @embedded
-def test_reports_a_parent_that_can_never_run_until_it_is_acknowledged(site):
-    site.server.call("HSET", "bull:orders:parent", "name", "job", "data", "{}", "timestamp", 1)
-    site.server.call("ZADD", "bull:orders:waiting-children", 1, "parent")
-    site.server.call("SADD", "bull:orders:parent:dependencies", "bull:orders:child")
-    with site.backed_up():
-        done = restore(site, "--loss", "all", "--yes")
-    assert done.returncode == 0, done.stderr
-    assert "1 parent job (orders parent) can never run" in done.stdout
-    assert restores.stuck(site.store) == (Stuck("parent", Queue("bull", "orders"), "parent"),)
-    assert [job["id"] for job in site.status()["stuck"]] == ["parent"]
-    status = sturdis("archive", "status", site.url, site.address)
+def test_reports_a_parent_that_can_never_run_until_it_is_acknowledged(backup_env):
+    backup_env.server.call(
+        "HSET", "bull:orders:parent", "name", "job", "data", "{}", "timestamp", 1
+    )
+    backup_env.server.call("ZADD", "bull:orders:waiting-children", 1, "parent")
+    backup_env.server.call("SADD", "bull:orders:parent:dependencies", "bull:orders:child")
+    with backup_env.backed_up():
+        process = restore(backup_env, "--loss", "all", "--yes")
+    assert process.returncode == 0, process.stderr
+    assert "1 parent job (orders parent) can never run" in process.stdout
+    assert restores.stuck(backup_env.store) == (Stuck("parent", Queue("bull", "orders"), "parent"),)
+    assert [job["id"] for job in backup_env.status()["stuck"]] == ["parent"]
+    status = sturdis("archive", "status", backup_env.url, backup_env.address)
     assert (status.returncode, "can never run" in status.stdout) == (1, True)
-    assert "Cleared the alert for 1 parent" in sturdis("archive", "accept", site.address).stdout
-    assert site.status()["stuck"] == []
+    assert (
+        "Cleared the alert for 1 parent" in sturdis("archive", "accept", backup_env.address).stdout
+    )
+    assert backup_env.status()["stuck"] == []
 
 
 @pytest.mark.parametrize(
@@ -100,9 +108,9 @@ def test_reports_a_parent_that_can_never_run_until_it_is_acknowledged(site):
     ],
 )  # fmt: skip
 def test_loss_excludes_other_selections(tmp_path, options):
-    answer = sturdis("restore", str(tmp_path), "--loss", "all", *options, cwd=tmp_path)
-    assert error_code(answer) == "usage"
-    assert "--loss cannot be combined with" in answer.stderr
+    result = sturdis("restore", str(tmp_path), "--loss", "all", *options, cwd=tmp_path)
+    assert error_code(result) == "usage"
+    assert "--loss cannot be combined with" in result.stderr
 
 
 @pytest.mark.pure
@@ -110,13 +118,21 @@ def test_counts_unfinished_jobs_as_the_list_does():
     queue = Queue("bull", "mails")
     jobs = Counter({(queue, "waiting"): 5, (queue, "failed"): 3, (queue, "completed"): 7})
     outcome = Outcome(queue, jobs=Counter(interrupted=2), held_back=1)
-    counts = Counts.of(Plan(Saved(), jobs), [outcome])
-    assert (counts.main, counts.others) == (6, 9)
-    assert counts.table(5).split() == ["QUEUE", "WAITING", "WAS", "ACTIVE", "mails", "4", "2"]
-    assert counts.also(1, has_settings=False) == (
+    counts = Counts.from_plan(Plan(Saved(), jobs), [outcome])
+    assert (counts.headline_count, counts.extra_count) == (6, 9)
+    assert counts.format_table(5).split() == [
+        "QUEUE",
+        "WAITING",
+        "WAS",
+        "ACTIVE",
+        "mails",
+        "4",
+        "2",
+    ]
+    assert counts.describe_extras(1, has_settings=False) == (
         "Also restored: 7 completed jobs, 1 failed job, 1 job held back by keepLastIfActive and "
         "1 scheduler."
     )
-    assert counts.difference(6) == ""
-    assert "of which 2 are skipped" in counts.difference(8)
-    assert "does not include 2 more" in counts.difference(4)
+    assert counts.explain_difference(6) == ""
+    assert "of which 2 are skipped" in counts.explain_difference(8)
+    assert "does not include 2 more" in counts.explain_difference(4)

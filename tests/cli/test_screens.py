@@ -98,7 +98,7 @@ def comparable(text):
 
 
 def test_screens_match_their_snapshots(tmp_path):
-    shown = {}
+    screens = {}
     with scene(tmp_path) as arguments:
         for name, line in SCREENS.items():
             result = subprocess.run(
@@ -107,12 +107,12 @@ def test_screens_match_their_snapshots(tmp_path):
                 stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                 env=os.environ | {"COLUMNS": "80"},
             )  # fmt: skip
-            shown[f"{name}.txt"] = f"$ sturdis {line}\n{normalized(result.stdout, tmp_path)}"
+            screens[f"{name}.txt"] = f"$ sturdis {line}\n{normalized(result.stdout, tmp_path)}"
     if os.environ.get("UPDATE_SCREENS"):
-        for name, text in shown.items():
+        for name, text in screens.items():
             (SNAPSHOTS / name).write_text(text)
-    assert sorted(path.name for path in SNAPSHOTS.glob("*.txt")) == sorted(shown)
-    for name, text in shown.items():
+    assert sorted(path.name for path in SNAPSHOTS.glob("*.txt")) == sorted(screens)
+    for name, text in screens.items():
         assert comparable(text) == comparable((SNAPSHOTS / name).read_text()), name
 
 

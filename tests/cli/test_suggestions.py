@@ -27,10 +27,10 @@ def refusal(capsys, line):
 
 def typos(word, seed):
     """Yield the word with two letters swapped, one missing, and one doubled."""
-    at = random.Random(seed).randrange(1, len(word) - 1)  # noqa: S311
-    yield word[:at] + word[at + 1] + word[at] + word[at + 2 :]
-    yield word[:at] + word[at + 1 :]
-    yield word[:at] + word[at] + word[at:]
+    index = random.Random(seed).randrange(1, len(word) - 1)  # noqa: S311
+    yield word[:index] + word[index + 1] + word[index] + word[index + 2 :]
+    yield word[:index] + word[index + 1 :]
+    yield word[:index] + word[index] + word[index:]
 
 
 @pytest.mark.slow
@@ -76,8 +76,8 @@ def test_addresses_after_queues_still_work(tmp_path):
         url, port = url_of(server), server.port
         lines = (url, f"127.0.0.1:{port}", f"ls {url}", f"{url} ls")
         for line in lines:
-            listed = sturdis("queues", "--json", *line.split())
-            assert json.loads(listed.stdout)["target"].endswith(f":{port}"), line
+            result = sturdis("queues", "--json", *line.split())
+            assert json.loads(result.stdout)["target"].endswith(f":{port}"), line
 
 
 @pytest.mark.pure
@@ -103,10 +103,10 @@ def test_connection_options_get_the_equivalent_url(capsys, line, suggested):
 @pytest.mark.parametrize("path", [path for path in COMMANDS if path != "cli"])
 def test_an_option_that_changes_data_is_never_suggested(capsys, path):
     unsafe = {*usages()[path].changing.split(), "--yes", "--no-export"}
-    for typed in ("--host", "--hostname", *(f"{name}x" for name in unsafe)):
-        error = refusal(capsys, f"{path} {typed}")
+    for option in ("--host", "--hostname", *(f"{name}x" for name in unsafe)):
+        error = refusal(capsys, f"{path} {option}")
         mentioned = re.findall(r"--[\w-]+", " ".join((error["what"], error["why"], error["do"])))
-        assert not unsafe & set(mentioned), typed
+        assert not unsafe & set(mentioned), option
 
 
 @pytest.mark.pure

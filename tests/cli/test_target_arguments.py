@@ -19,7 +19,7 @@ AT = "redis://h:1"
 WITH_TARGET = [
     name
     for name, command in COMMANDS.items()
-    if name != "migrate" and any(one.name == "target" for one in command.params)
+    if name != "migrate" and any(param.name == "target" for param in command.params)
 ]
 
 
@@ -31,12 +31,14 @@ def parsed(verb, line):
 @pytest.mark.parametrize("verb", WITH_TARGET)
 def test_every_verb_takes_its_target_as_an_argument_and_as_an_option(verb):
     assert isinstance(COMMANDS[verb], TargetCommand)
-    rest = " ".join(__file__ for one in COMMANDS[verb].params if isinstance(one, click.Argument))
+    rest = " ".join(
+        __file__ for param in COMMANDS[verb].params if isinstance(param, click.Argument)
+    )
     if verb == "queues export":
         rest = f"--output file {rest}"
-    wanted = parsed(verb, f"--target {AT} {rest}")
-    assert wanted["target"] == AT
-    assert parsed(verb, f"{AT} {rest}").keys() == wanted.keys()
+    expected = parsed(verb, f"--target {AT} {rest}")
+    assert expected["target"] == AT
+    assert parsed(verb, f"{AT} {rest}").keys() == expected.keys()
     assert parsed(verb, f"{AT} {rest}")["target"] == AT
     assert parsed(verb, f"{rest} {AT}")["target"] == (None if verb == "cli" else AT)
     for line in (f"{AT} --target redis://other {rest}", f"--target {AT} --target=other {rest}"):
@@ -83,9 +85,9 @@ def test_options_that_name_a_server_are_refused_after_a_redis_command(option):
 )
 @pytest.mark.parametrize(("verb", "rest"), [("probe", "mails"), ("copy", ""), ("cli", "ping")])
 def test_mistyped_address_does_not_select_the_default_server(verb, rest, word):
-    with pytest.raises(UsageError, match="looks like an address") as refusal:
+    with pytest.raises(UsageError, match="looks like an address") as exc_info:
         parsed(verb, f"{word} {rest}")
-    assert "s3cr3t" not in str(vars(refusal.value))
+    assert "s3cr3t" not in str(vars(exc_info.value))
     assert parsed(verb, f"-- {word} {rest}")["target"] is None
 
 

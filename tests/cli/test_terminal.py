@@ -129,14 +129,14 @@ def test_help_has_colored_headings_only_on_a_terminal():
 @pytest.mark.pure
 @pytest.mark.parametrize("seed", range(30))
 def test_a_table_fits_the_width_and_loses_no_character(seed):
-    chance = random.Random(seed)  # noqa: S311
+    rng = random.Random(seed)  # noqa: S311
     is_right = [False, True, False]
 
     def text(most):
-        return "".join(chance.choices("ab 日[/]", k=chance.randrange(1, most)))
+        return "".join(rng.choices("ab 日[/]", k=rng.randrange(1, most)))
 
-    rows = [[text(60), str(chance.randrange(10**6)), text(200)] for _ in range(4)]
-    width = chance.randrange(40, 120)
+    rows = [[text(60), str(rng.randrange(10**6)), text(200)] for _ in range(4)]
+    width = rng.randrange(40, 120)
     lines = "\n".join(tables.render(rows, is_right, width, screen.GAP))
     assert max(widths(lines).values()) <= width
     assert sorted("".join(lines.split())) == sorted("".join("".join(map("".join, rows)).split()))
@@ -144,8 +144,8 @@ def test_a_table_fits_the_width_and_loses_no_character(seed):
 
 @pytest.mark.pure
 def test_a_cell_cannot_add_a_row():
-    shown = terminal.unpainted(screen.table(["queue", "jobs"], [["a\nb", "7"]], right=["jobs"]))
-    assert shown == "QUEUE  JOBS\na\\nb      7"
+    table = terminal.unpainted(screen.table(["queue", "jobs"], [["a\nb", "7"]], right=["jobs"]))
+    assert table == "QUEUE  JOBS\na\\nb      7"
 
 
 @pytest.mark.pure

@@ -29,7 +29,11 @@ def rendered(folder, name):
 def test_accepts_any_script(tmp_path, name):
     result, fits_schema = rendered(tmp_path, name)
     assert (result.returncode, fits_schema) == (0, True), result.stderr
-    (watcher,) = (one for one in yaml.safe_load_all(result.stdout) if one["kind"] == "Deployment")
+    (watcher,) = (
+        manifest
+        for manifest in yaml.safe_load_all(result.stdout)
+        if manifest["kind"] == "Deployment"
+    )
     assert f"--name={name}" in str(watcher["spec"]["template"]["spec"]).replace("\\u200c", "\u200c")
 
 

@@ -50,69 +50,71 @@ class Applying:
         """Load the current config file."""
         return load.load_spec(self.folder / "sturdis.yaml")
 
-    def command(self, *words: str, wait: str = PATIENCE, context: str = "") -> list[str]:
+    def command(self, *args: str, wait: str = PATIENCE, context: str = "") -> list[str]:
         where = ("--context", context or self.cluster.context, "--wait", wait)
-        return ["apply", "--spec", str(self.folder / "sturdis.yaml"), *where, *words]
+        return ["apply", "--spec", str(self.folder / "sturdis.yaml"), *where, *args]
 
     def run(
-        self, *words: str, kubeconfig: Path | None = None, **how: Any
+        self, *args: str, kubeconfig: Path | None = None, **kwargs: Any
     ) -> subprocess.CompletedProcess[str]:
         """Apply the current config and return the completed process."""
         file = str(kubeconfig or self.cluster.kubeconfig)
-        seconds = float(how.get("wait", PATIENCE)) + BEFORE_THE_WAIT
+        seconds = float(kwargs.get("wait", PATIENCE)) + BEFORE_THE_WAIT
         env = {**os.environ, "KUBECONFIG": file}
-        return sturdis(*self.command(*words, **how), env=env, timeout=seconds)
+        return sturdis(*self.command(*args, **kwargs), env=env, timeout=seconds)
 
-    def apply(self, *words: str, **how: Any) -> dict[str, Any]:
+    def apply(self, *args: str, **kwargs: Any) -> dict[str, Any]:
         """Apply the current config, assert success, and return the JSON report."""
-        done = self.run("--yes", "--json", *words, **how)
-        assert done.returncode == 0, done.stdout + done.stderr
-        told: dict[str, Any] = json.loads(done.stdout)
-        return told
+        result = self.run("--yes", "--json", *args, **kwargs)
+        assert result.returncode == 0, result.stdout + result.stderr
+        report: dict[str, Any] = json.loads(result.stdout)
+        return report
 
-    def refused(self, *words: str, kubeconfig: Path | None = None, **how: Any) -> dict[str, str]:
+    def refused(self, *args: str, kubeconfig: Path | None = None, **kwargs: Any) -> dict[str, str]:
         """Apply the current config, assert failure, and return the error."""
-        done = self.run("--yes", "--json", *words, kubeconfig=kubeconfig, **how)
-        assert done.returncode not in {0, 70}, done.stdout + done.stderr
-        error: dict[str, str] = json.loads(done.stdout)["error"]
+        result = self.run("--yes", "--json", *args, kubeconfig=kubeconfig, **kwargs)
+        assert result.returncode not in {0, 70}, result.stdout + result.stderr
+        error: dict[str, str] = json.loads(result.stdout)["error"]
         return error
 
     def interrupted(
-        self, word: str, *words: str, until: Callable[[], bool] = lambda: True
+        self, word: str, *args: str, until: Callable[[], bool] = lambda: True
     ) -> tuple[int, str]:
         """Run `apply`, and send SIGINT once it prints `word` and `until` returns True.
 
         Return the exit code and stderr.
         """
-        command = [*STURDIS, *self.command("--yes", *words)]
+        command = [*STURDIS, *self.command("--yes", *args)]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
             assert process.stderr is not None
-            told = ""
+            stderr = ""
             for line in process.stderr:
-                told += line
+                stderr += line
                 if word in line:
                     wait_until(lambda: process.poll() is not None or until(), "the moment")
                     os.kill(process.pid, signal.SIGINT)
-        return process.returncode, told
+        return process.returncode, stderr
 
-    def sturdis(self, *words: str) -> subprocess.CompletedProcess[str]:
+    def sturdis(self, *args: str) -> subprocess.CompletedProcess[str]:
         """Run a Sturdis command against the cluster."""
-        return sturdis(*words, env={**os.environ, "KUBECONFIG": str(self.cluster.kubeconfig)})
+        return sturdis(*args, env={**os.environ, "KUBECONFIG": str(self.cluster.kubeconfig)})
 
-    def kubectl(self, *words: str) -> str:
-        return self.cluster.kubectl("-n", self.namespace, *words)
+    def kubectl(self, *args: str) -> str:
+        return self.cluster.kubectl("-n", self.namespace, *args)
 
-    def get(self, *words: str) -> Any:
-        return self.cluster.get("-n", self.namespace, *words)
+    def get(self, *args: str) -> Any:
+        return self.cluster.get("-n", self.namespace, *args)
 
-    def redis(self, *words: str) -> str:
-        return self.kubectl("exec", "redis-0", "-c", "redis", "--", "redis-cli", *words).strip()
+    def redis(self, *args: str) -> str:
+        return self.kubectl("exec", "redis-0", "-c", "redis", "--", "redis-cli", *args).strip()
 
 
-def changed(told: dict[str, Any]) -> dict[str, str]:
+def changed(report: dict[str, Any]) -> dict[str, str]:
     """Return the action taken for each changed object."""
     same = {"unchanged", "keep", "skip"}
-    return {one["object"]: one["action"] for one in told["steps"] if one["action"] not in same}
+    return {
+        step["object"]: step["action"] for step in report["steps"] if step["action"] not in same
+    }
 
 
 def commands_in(advice: str) -> list[str]:
@@ -127,9 +129,9 @@ def plan_rows(printed: str) -> list[str]:
 
 def typed(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
     """Run a command line in a shell, as if a user had pasted it."""
-    found = clusters.find()
-    assert isinstance(found, Cluster), found
-    path = [str(Path(sys.executable).parent), str(Path(found.program).parent), os.environ["PATH"]]
+    cluster = clusters.find()
+    assert isinstance(cluster, Cluster), cluster
+    path = [str(Path(sys.executable).parent), str(Path(cluster.program).parent), os.environ["PATH"]]
     names = {f"GIT_{who}_NAME": "Team" for who in ("AUTHOR", "COMMITTER")}
     mails = {f"GIT_{who}_EMAIL": "team@example.org" for who in ("AUTHOR", "COMMITTER")}
     env = os.environ | names | mails | {"PATH": os.pathsep.join(path)}

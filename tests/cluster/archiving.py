@@ -69,28 +69,30 @@ def archived(cluster, bucket, folder, more, pods):
         keys = f"serviceAccount: backup, caSecret: ca, endpoint: '{endpoint}', secret:"
         lines = (SPEC % f"of-{len(pods)}").replace("secret:", keys) + more
         how = {"lines": lines, "password": True, "ready": False}
-        found = stack.enter_context(deployments.deployed(cluster, folder, **how))
-        words = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
-        found.kubectl("create", "secret", "generic", "bucket", *words)
-        found.kubectl("create", "secret", "generic", "ca", f"--from-file=ca.crt={authority.ca}")
-        found.kubectl("create", "serviceaccount", "backup")
-        cluster.wait_ready(found.namespace, *pods)
-        yield found
+        deployment = stack.enter_context(deployments.deployed(cluster, folder, **how))
+        args = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
+        deployment.kubectl("create", "secret", "generic", "bucket", *args)
+        deployment.kubectl(
+            "create", "secret", "generic", "ca", f"--from-file=ca.crt={authority.ca}"
+        )
+        deployment.kubectl("create", "serviceaccount", "backup")
+        cluster.wait_ready(deployment.namespace, *pods)
+        yield deployment
 
 
 def call(deployed, *commands):
     """Run commands on the master, retrying during a failover, and return the last reply."""
-    request, answers = ClusterRequest(deployed.cluster.context, None), []
+    request, replies = ClusterRequest(deployed.cluster.context, None), []
 
     def is_answered():
         with contextlib.suppress(SturdisError), reach(request, deployed.spec) as server:
-            with server.link() as link:
-                answers[:] = link.call_all(commands)
-            return not any(isinstance(one, ErrorReply) for one in answers)
+            with server.link() as conn:
+                replies[:] = conn.call_all(commands)
+            return not any(isinstance(reply, ErrorReply) for reply in replies)
         return False
 
     wait_until(is_answered, "the master answers", every=1)
-    return answers[-1]
+    return replies[-1]
 
 
 def write(deployed, *commands):
@@ -100,7 +102,7 @@ def write(deployed, *commands):
 
     def is_stored():
         with contextlib.suppress(ArchiveError):
-            return any(archive.log(deployed.spec.archive.store, lambda one: mark in one.words))
+            return any(archive.log(deployed.spec.archive.store, lambda entry: mark in entry.words))
         return False
 
     wait_until(is_stored, "the archive has it", every=0.5)

@@ -68,7 +68,7 @@ def bitnami(password: str, certificate: str) -> list[Manifest]:
     """
     name, secret = f"{RELEASE}-redis", {"redis-password": password}
     headless = f"{name}-headless"
-    found = [
+    manifests = [
         _object("Secret", name, _named("redis"), stringData=secret),
         _service(f"{name}-master", _named("redis", "master"), "tcp-redis", "redis"),
         _service(headless, _named("redis"), "tcp-redis", "redis", clusterIP="None"),
@@ -93,8 +93,8 @@ def bitnami(password: str, certificate: str) -> list[Manifest]:
         labels = _named("redis", component)
         of = f"{name}-{'master' if component == 'master' else 'replicas'}"
         pod = pods.spec(server, volumes=volumes)
-        found.append(_workload("StatefulSet", of, labels, pod, serviceName=headless))
-    return found
+        manifests.append(_workload("StatefulSet", of, labels, pod, serviceName=headless))
+    return manifests
 
 
 IN_HA = """\
@@ -145,11 +145,11 @@ def redis_ha() -> list[Manifest]:
         {"name": "tcp-sentinel", "port": 26379, "targetPort": "sentinel"},
     ]
     spec = {"selector": labels, "ports": ports}
-    found = [_object("Service", name, labels, spec=spec | {"clusterIP": "None"})]
+    manifests = [_object("Service", name, labels, spec=spec | {"clusterIP": "None"})]
     for number in range(3):
         only = labels | {"statefulset.kubernetes.io/pod-name": f"{name}-server-{number}"}
         own = {"selector": only, "ports": ports, "publishNotReadyAddresses": True}
-        found.append(_object("Service", f"{name}-announce-{number}", labels, spec=own))
+        manifests.append(_object("Service", f"{name}-announce-{number}", labels, spec=own))
     containers = [
         pods.container(
             part, REDIS, "sh", "-c", IN_HA + script,
@@ -163,4 +163,4 @@ def redis_ha() -> list[Manifest]:
     ]  # fmt: skip
     pod = pods.spec(*containers, volumes=NO_VOLUME)
     rest = {"replicas": 3, "serviceName": name, "podManagementPolicy": "Parallel"}
-    return [*found, _workload("StatefulSet", f"{name}-server", labels, pod, **rest)]
+    return [*manifests, _workload("StatefulSet", f"{name}-server", labels, pod, **rest)]

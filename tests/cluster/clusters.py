@@ -44,10 +44,10 @@ class Cluster:
     """The node pool for test pods. Defaults to the nodes that are never crashed."""
 
     def try_kubectl(
-        self, *words: str, given: str | None = None, context: str = ""
+        self, *args: str, given: str | None = None, context: str = ""
     ) -> subprocess.CompletedProcess[str]:
         """Run kubectl and return the completed process."""
-        command = (self.program, f"--context={context or self.context}", *words)
+        command = (self.program, f"--context={context or self.context}", *args)
         # The option takes one file, the variable a list of them.
         env = os.environ | {"KUBECONFIG": str(self.kubeconfig)}
         # Each test has a new home, where kubectl would ask for all kinds and their schemas again.
@@ -56,19 +56,19 @@ class Cluster:
             command, input=given, capture_output=True, text=True, check=False, env=env
         )
 
-    def kubectl(self, *words: str, given: str | None = None) -> str:
+    def kubectl(self, *args: str, given: str | None = None) -> str:
         """Run kubectl and return its output.
 
         Raises:
             AssertionError: It failed; its words are told.
         """
-        done = self.try_kubectl(*words, given=given)
-        assert done.returncode == 0, f"kubectl {' '.join(words)}: {done.stderr.strip()}"
-        return done.stdout
+        result = self.try_kubectl(*args, given=given)
+        assert result.returncode == 0, f"kubectl {' '.join(args)}: {result.stderr.strip()}"
+        return result.stdout
 
-    def get(self, *words: str) -> Any:
+    def get(self, *args: str) -> Any:
         """Return an object, or a list of them, as it is on the API server."""
-        return json.loads(self.kubectl("get", *words, "--output=json"))
+        return json.loads(self.kubectl("get", *args, "--output=json"))
 
     def apply(self, *objects: dict[str, Any], namespace: str = "default") -> None:
         """Create or change objects."""
@@ -84,8 +84,8 @@ class Cluster:
 
     def wait_routed(self, namespace: str, pod: str, host: str) -> None:
         """Wait until the Service `host` routes traffic to a server."""
-        asked = f"until redis-cli -h {host} ping; do sleep 0.1; done"
-        self.kubectl("exec", "-n", namespace, pod, "--", "timeout", "60", "sh", "-c", asked)
+        command = f"until redis-cli -h {host} ping; do sleep 0.1; done"
+        self.kubectl("exec", "-n", namespace, pod, "--", "timeout", "60", "sh", "-c", command)
 
     @contextlib.contextmanager
     def namespace(self, name: str, *, create: bool = True) -> Iterator[str]:
@@ -111,10 +111,10 @@ class Cluster:
 
     def _wait_until_free(self, name: str) -> None:
         with self.api() as api:
-            found = [*api.list(Namespace, fields={"metadata.name": name})]
-        if not found:
+            namespaces = [*api.list(Namespace, fields={"metadata.name": name})]
+        if not namespaces:
             return
-        meta = found[0].to_dict()["metadata"]
+        meta = namespaces[0].to_dict()["metadata"]
         is_ours = self.node_faults or OWN_LABEL in meta.get("labels", {})
         is_ours = is_ours or "deletionTimestamp" in meta
         assert is_ours, f"the namespace {name} is there already, and no test made it"
@@ -125,7 +125,7 @@ class Cluster:
         """Delete a namespace and its volumes without waiting for completion."""
         policy = {"spec": {"persistentVolumeReclaimPolicy": "Delete"}}
         with self.api() as api:
-            for volume in (one.to_dict() for one in api.list(PersistentVolume)):
+            for volume in (resource.to_dict() for resource in api.list(PersistentVolume)):
                 if volume["spec"].get("claimRef", {}).get("namespace") == name:
                     with _unless_gone():
                         api.patch(PersistentVolume, volume["metadata"]["name"], policy)
@@ -178,24 +178,24 @@ def _of_the_user(kubeconfig: Path) -> Cluster | str:
     kubectl = shutil.which("kubectl")
     if kubectl is None:
         return "KUBECONFIG is set and no kubectl is on PATH"
-    asked = [kubectl, "config", "current-context"]
-    told = subprocess.run(asked, capture_output=True, text=True, check=False)
-    if told.returncode:
+    command = [kubectl, "config", "current-context"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode:
         return f"{kubeconfig} names no current context"
-    return _answering(Cluster(kubeconfig, told.stdout.strip(), kubectl, node_faults=False))
+    return _answering(Cluster(kubeconfig, result.stdout.strip(), kubectl, node_faults=False))
 
 
 def _answering(cluster: Cluster) -> Cluster | str:
-    asked = cluster.try_kubectl("get", "--raw", "/readyz", "--request-timeout=5s")
-    if asked.returncode:
-        return f"the context {cluster.context} does not answer: {asked.stderr.strip()[-200:]}"
+    result = cluster.try_kubectl("get", "--raw", "/readyz", "--request-timeout=5s")
+    if result.returncode:
+        return f"the context {cluster.context} does not answer: {result.stderr.strip()[-200:]}"
     return cluster
 
 
 def missing() -> str:
     """Return why no cluster is available, or an empty string if there is one."""
-    found = find()
-    return found if isinstance(found, str) else ""
+    cluster = find()
+    return cluster if isinstance(cluster, str) else ""
 
 
 class Shell:
@@ -208,9 +208,9 @@ class Shell:
         self._environ = {**os.environ, "PATH": path, "KUBECONFIG": str(cluster.kubeconfig)}
 
     def __call__(self, command: str) -> str:
-        done = subprocess.run(
+        result = subprocess.run(
             ["bash", "-o", "pipefail", "-c", command], env=self._environ, text=True, timeout=90,
             capture_output=True, check=False,
         )  # fmt: skip
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout

@@ -25,8 +25,12 @@ def pytest_sessionstart() -> None:
 
 
 def pytest_report_header() -> str:
-    found = clusters.find()
-    where = found if isinstance(found, str) else f"context {found.context} of {found.kubeconfig}"
+    test_cluster = clusters.find()
+    where = (
+        test_cluster
+        if isinstance(test_cluster, str)
+        else f"context {test_cluster.context} of {test_cluster.kubeconfig}"
+    )
     return f"cluster: {where}"
 
 
@@ -50,17 +54,17 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def cluster(common_home: None) -> Cluster:
     """Return the cluster: our own, or the one that KUBECONFIG names."""
-    found = clusters.find()
-    assert isinstance(found, Cluster), found
+    test_cluster = clusters.find()
+    assert isinstance(test_cluster, Cluster), test_cluster
     # Subprocesses need this, and both home fixtures preserve it.
-    os.environ["KUBECONFIG"] = str(found.kubeconfig)
-    return found
+    os.environ["KUBECONFIG"] = str(test_cluster.kubeconfig)
+    return test_cluster
 
 
 @pytest.fixture
-def tell(tell: Callable[[Iterable[str]], None]) -> Callable[[str], None]:
+def report_metrics(report_metrics: Callable[[Iterable[str]], None]) -> Callable[[str], None]:
     """Return a function that adds a line to the test summary."""
-    return lambda line: tell([line])
+    return lambda line: report_metrics([line])
 
 
 @pytest.fixture

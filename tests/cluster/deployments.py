@@ -43,11 +43,11 @@ class Deployed:
     def spec(self) -> Spec:
         return load.load_spec(self.file)
 
-    def kubectl(self, *words: str) -> str:
-        return self.cluster.kubectl("-n", self.namespace, *words)
+    def kubectl(self, *args: str) -> str:
+        return self.cluster.kubectl("-n", self.namespace, *args)
 
-    def get(self, *words: str) -> Any:
-        return self.cluster.get("-n", self.namespace, *words)
+    def get(self, *args: str) -> Any:
+        return self.cluster.get("-n", self.namespace, *args)
 
     def apply(self) -> None:
         """Apply all manifests, overwriting any conflicting changes."""
@@ -72,11 +72,11 @@ class Deployed:
         return other
 
     def sturdis(
-        self, verb: str, *words: str, context: str = "", spec: Path | None = None, **options: Any
+        self, verb: str, *args: str, context: str = "", spec: Path | None = None, **options: Any
     ) -> subprocess.CompletedProcess[str]:
         """Run a Sturdis subcommand against the deployment."""
         where = ("--context", context or self.cluster.context, "--spec", str(spec or self.file))
-        return sturdis(verb, *where, *words, timeout=300, **options)
+        return sturdis(verb, *where, *args, timeout=300, **options)
 
     def wait_for_sentinels(self) -> None:
         """Wait until all pods are ready, and their sentinels see the same complete deployment."""
@@ -110,12 +110,12 @@ class Deployed:
         not_passed = self.verify().not_passed
         assert not_passed == expected, not_passed
 
-    def verify(self, *words: str, **how: Any) -> "Verified":
+    def verify(self, *args: str, **kwargs: Any) -> "Verified":
         """Run `verify` on the deployment and return its result."""
-        answer = self.sturdis("verify", "--json", *words, **how)
-        assert answer.returncode in {0, 1, 3}, answer.stdout + answer.stderr
-        checks = {one["id"]: one for one in json.loads(answer.stdout)["checks"]}
-        return Verified(answer.returncode, checks, answer.stderr)
+        result = self.sturdis("verify", "--json", *args, **kwargs)
+        assert result.returncode in {0, 1, 3}, result.stdout + result.stderr
+        checks = {entry["id"]: entry for entry in json.loads(result.stdout)["checks"]}
+        return Verified(result.returncode, checks, result.stderr)
 
 
 @dataclass(frozen=True)
@@ -130,11 +130,11 @@ class Verified:
     def not_passed(self) -> dict[str, str]:
         """The checks that did not pass, ignoring known vulnerabilities and missing Prometheus."""
         return {
-            check: one["verdict"]
-            for check, one in self.checks.items()
-            if one["verdict"] != "pass"
+            check: entry["verdict"]
+            for check, entry in self.checks.items()
+            if entry["verdict"] != "pass"
             and check != "server.defects"
-            and "has no Prometheus object" not in one["seen"]
+            and "has no Prometheus object" not in entry["seen"]
         }
 
     def verdict(self, check: str) -> str:
@@ -151,11 +151,11 @@ def deployed(
     """Deploy a minimal config plus `lines`, and remove the deployment on exit."""
     name = f"sturdis-{secrets.token_hex(4)}"
     with cluster.namespace(name):
-        found = _written(cluster, name, folder, lines, password=password)
-        found.apply()
+        deployment = _written(cluster, name, folder, lines, password=password)
+        deployment.apply()
         if ready:
             cluster.wait_ready(name, POD)
-        yield found
+        yield deployment
 
 
 def _written(cluster: Cluster, name: str, folder: Path, lines: str, *, password: bool) -> Deployed:
@@ -173,12 +173,12 @@ def _written(cluster: Cluster, name: str, folder: Path, lines: str, *, password:
 
 def _make_secret(cluster: Cluster, namespace: str, folder: Path) -> tuple[str, ...]:
     keys = (metadata.PASSWORD_KEY, metadata.EXPORTER_KEY, metadata.STURDIS_KEY)
-    words = []
+    args = []
     for key in keys:
         path = folder / key
         path.write_text(secrets.token_hex(12))
-        words.append(f"--from-file={key}={path}")
-    cluster.kubectl("-n", namespace, "create", "secret", "generic", SECRET, *words)
+        args.append(f"--from-file={key}={path}")
+    cluster.kubectl("-n", namespace, "create", "secret", "generic", SECRET, *args)
     return tuple((folder / key).read_text() for key in keys)
 
 

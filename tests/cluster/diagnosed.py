@@ -33,31 +33,31 @@ class Diagnosed:
 
     @property
     def ids(self) -> set[str]:
-        return {one["id"] for one in self.findings} - SLOW_DISK - OF_OTHERS
+        return {finding["id"] for finding in self.findings} - SLOW_DISK - OF_OTHERS
 
     def find(self, name: str) -> dict[str, str]:
         """Return the finding with the given ID, asserting that it exists."""
-        found = [one for one in self.findings if one["id"] == name]
-        assert found, f"no {name} in {self.told}"
-        return found[0]
+        matches = [finding for finding in self.findings if finding["id"] == name]
+        assert matches, f"no {name} in {self.told}"
+        return matches[0]
 
 
-def doctor(deployed: Deployed, *words: str, **how: Any) -> Diagnosed:
+def doctor(deployed: Deployed, *args: str, **kwargs: Any) -> Diagnosed:
     """Run `doctor` on the deployment and return its findings."""
-    answer = deployed.sturdis("doctor", "--json", *words, **how)
-    assert answer.returncode in {0, 1, 3}, answer.stdout + answer.stderr
-    told = json.loads(answer.stdout)
+    result = deployed.sturdis("doctor", "--json", *args, **kwargs)
+    assert result.returncode in {0, 1, 3}, result.stdout + result.stderr
+    report = json.loads(result.stdout)
     return Diagnosed(
-        answer.returncode,
-        tuple(told["findings"]),
-        tuple(told["unseen"]),
-        answer.stdout + answer.stderr,
+        result.returncode,
+        tuple(report["findings"]),
+        tuple(report["unseen"]),
+        result.stdout + result.stderr,
     )
 
 
-def redis(deployed: Deployed, *words: str) -> str:
+def redis(deployed: Deployed, *args: str) -> str:
     """Send a command from the server's own container."""
-    command = ("exec", POD, "-c", "redis", "--", "redis-cli", "--no-auth-warning", *words)
+    command = ("exec", POD, "-c", "redis", "--", "redis-cli", "--no-auth-warning", *args)
     return deployed.kubectl(*command).strip()
 
 

@@ -32,16 +32,18 @@ class Repository:
     def spec(self) -> Path:
         return self.folder / SPEC
 
-    def git(self, *words: str) -> str:
-        command = ["git", *COMMITTER, *words]
-        done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
-        return done.stdout.strip()
+    def git(self, *args: str) -> str:
+        command = ["git", *COMMITTER, *args]
+        result = subprocess.run(
+            command, cwd=self.folder, capture_output=True, text=True, check=False
+        )
+        assert result.returncode == 0, result.stderr
+        return result.stdout.strip()
 
-    def commit(self, text: str, *words: str) -> str:
+    def commit(self, text: str, *args: str) -> str:
         """Render a config, commit and push the result, and return the commit hash."""
         self.spec.write_text(text)
-        rendered = sturdis("render", "--spec", SPEC, *words, cwd=self.folder)
+        rendered = sturdis("render", "--spec", SPEC, *args, cwd=self.folder)
         assert rendered.returncode == 0, rendered.stderr
         self.git("add", "--all")
         self.git("commit", "--quiet", "--message=Render the spec")
@@ -53,11 +55,11 @@ def repository(folder: Path) -> Repository:
     """Create an empty repository with a bare origin."""
     origin, work = folder / "origin.git", folder / "work"
     work.mkdir()
-    made = Repository(work)
-    made.git("init", "--quiet", "--bare", "--initial-branch=main", str(origin))
-    made.git("init", "--quiet", "--initial-branch=main")
-    made.git("remote", "add", "origin", f"file://{origin}")
-    return made
+    repo = Repository(work)
+    repo.git("init", "--quiet", "--bare", "--initial-branch=main", str(origin))
+    repo.git("init", "--quiet", "--initial-branch=main")
+    repo.git("remote", "add", "origin", f"file://{origin}")
+    return repo
 
 
 @dataclass(frozen=True)
@@ -67,8 +69,8 @@ class Application:
     cluster: Cluster
     name: str
 
-    def kubectl(self, *words: str) -> str:
-        return self.cluster.kubectl("-n", argocd.NAMESPACE, *words)
+    def kubectl(self, *args: str) -> str:
+        return self.cluster.kubectl("-n", argocd.NAMESPACE, *args)
 
     def refresh(self) -> None:
         """Trigger a refresh, as a repository webhook would."""
@@ -87,8 +89,8 @@ class Application:
             for line in lines:
                 last = json.loads(line.strip() or "{}")  # it begins without any
                 yield last
-        told = {key: last.get(key) for key in ("sync", "health", "conditions", "operationState")}
-        raise AssertionError(f"not within {WATCH_SECONDS} s; {self.name} is {told}")
+        summary = {key: last.get(key) for key in ("sync", "health", "conditions", "operationState")}
+        raise AssertionError(f"not within {WATCH_SECONDS} s; {self.name} is {summary}")
 
     def until(self, holds: Callable[[Status], bool]) -> Status:
         """Wait for a status that matches the predicate, and return it."""
@@ -131,7 +133,7 @@ def compared(statuses: Iterator[Status], times: int) -> list[Status]:
     seen: list[Status] = []
     for status in statuses:
         seen.append(status)
-        if len({one["reconciledAt"] for one in seen}) > times:
+        if len({entry["reconciledAt"] for entry in seen}) > times:
             break
     return seen
 
@@ -200,14 +202,14 @@ class Kept:
         commit = self.repository.commit(self.text(more), *self.chosen)
         return self.application.settled(commit)
 
-    def kubectl(self, *words: str) -> str:
-        return self.deployed.kubectl(*words)
+    def kubectl(self, *args: str) -> str:
+        return self.deployed.kubectl(*args)
 
-    def get(self, *words: str) -> Any:
-        return self.deployed.get(*words)
+    def get(self, *args: str) -> Any:
+        return self.deployed.get(*args)
 
-    def redis(self, *words: str) -> str:
-        return self.kubectl("exec", self.pod, "-c", "redis", "--", "redis-cli", *words).strip()
+    def redis(self, *args: str) -> str:
+        return self.kubectl("exec", self.pod, "-c", "redis", "--", "redis-cli", *args).strip()
 
     def serves(self) -> bool:
         ping = ("exec", self.pod, "-c", "redis", "--", "redis-cli", "ping")
@@ -227,10 +229,10 @@ def kept(
     namespace = f"sturdis-argocd-{name}"
     below = folder / name
     below.mkdir()
-    found = Kept(environment, namespace, name, repository(below), Application(cluster, name))
-    found.repository.commit(found.text(more), *found.chosen)
+    deployment = Kept(environment, namespace, name, repository(below), Application(cluster, name))
+    deployment.repository.commit(deployment.text(more), *deployment.chosen)
     with (
         cluster.namespace(namespace, create=False),
-        applied(cluster, found.repository, name),
+        applied(cluster, deployment.repository, name),
     ):
-        yield found
+        yield deployment

@@ -24,23 +24,23 @@ class Growing(Applying):
         storage_class = keys.pop("storage_class", pods.STORAGE_CLASS)
         self.spec(storage={"size": size, "class": storage_class}, **keys)
 
-    def try_grow(self, *words: str, context: str = "") -> subprocess.CompletedProcess[str]:
+    def try_grow(self, *args: str, context: str = "") -> subprocess.CompletedProcess[str]:
         spec = ("--spec", str(self.folder / "sturdis.yaml"))
         where = ("--context", context or self.cluster.context)
-        return sturdis("grow", *spec, *where, *words)
+        return sturdis("grow", *spec, *where, *args)
 
-    def grow(self, *words: str, **how: str) -> dict[str, Any]:
+    def grow(self, *args: str, **kwargs: str) -> dict[str, Any]:
         """Run `grow`, assert success, and return the JSON report."""
-        done = self.try_grow("--yes", "--json", *words, **how)
-        assert done.returncode == 0, done.stdout + done.stderr
-        told: dict[str, Any] = json.loads(done.stdout)
-        return told
+        result = self.try_grow("--yes", "--json", *args, **kwargs)
+        assert result.returncode == 0, result.stdout + result.stderr
+        report: dict[str, Any] = json.loads(result.stdout)
+        return report
 
-    def not_grown(self, *words: str, **how: str) -> dict[str, str]:
+    def not_grown(self, *args: str, **kwargs: str) -> dict[str, str]:
         """Run `grow`, assert failure, and return the error."""
-        done = self.try_grow("--yes", "--json", *words, **how)
-        assert done.returncode == 18, done.stdout + done.stderr
-        error: dict[str, str] = json.loads(done.stdout)["error"]
+        result = self.try_grow("--yes", "--json", *args, **kwargs)
+        assert result.returncode == 18, result.stdout + result.stderr
+        error: dict[str, str] = json.loads(result.stdout)["error"]
         return error
 
     def pod(self) -> str:

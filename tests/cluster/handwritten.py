@@ -29,17 +29,17 @@ class Handwritten:
     """Whether its volume is of a kind that ignores fsGroup."""
 
     @classmethod
-    def generated(cls, draw: random.Random):
-        user = draw.choice((0, 0, 999, 1000))
+    def generated(cls, rng: random.Random):
+        user = rng.choice((0, 0, 999, 1000))
         return cls(
             user=user,
-            fs_group=draw.choice((None, 999, 1000) if user == 0 else (999, 1000)),
-            volume=draw.choice(("data", "redis-data", "storage")),
-            size=draw.choice(("1Gi", "2Gi")),
-            data_megabytes=draw.choice((0, 0, 40, 90)),
-            image=draw.choice((REDIS_7, REDIS_8, VALKEY)),
-            password=draw.choice(("", "variable", "argument")),
-            is_host_path=draw.random() < 0.25,
+            fs_group=rng.choice((None, 999, 1000) if user == 0 else (999, 1000)),
+            volume=rng.choice(("data", "redis-data", "storage")),
+            size=rng.choice(("1Gi", "2Gi")),
+            data_megabytes=rng.choice((0, 0, 40, 90)),
+            image=rng.choice((REDIS_7, REDIS_8, VALKEY)),
+            password=rng.choice(("", "variable", "argument")),
+            is_host_path=rng.random() < 0.25,
         )
 
     def objects(self, namespace):
@@ -65,16 +65,16 @@ class Handwritten:
 
     def _server(self):
         program = "valkey-server" if self.image == VALKEY else "redis-server"
-        words = ["--appendonly", "yes", "--save", "", "--protected-mode", "no", "--dir", "/data"]
+        args = ["--appendonly", "yes", "--save", "", "--protected-mode", "no", "--dir", "/data"]
         variables = []
         if self.password == "variable":
             source = {"secretKeyRef": {"name": SECRET, "key": "password"}}
             variables.append({"name": "REDIS_PASSWORD", "valueFrom": source})
-            words += ["--requirepass", "$(REDIS_PASSWORD)"]
+            args += ["--requirepass", "$(REDIS_PASSWORD)"]
         elif self.password == "argument":
-            words += ["--requirepass", PASSWORD]
+            args += ["--requirepass", PASSWORD]
         server = pods.container(
-            "redis", self.image, program, *words, env=variables,
+            "redis", self.image, program, *args, env=variables,
             volumeMounts=[{"name": self.volume, "mountPath": "/data"}],
             resources={"requests": {"cpu": "100m"}},
         )  # fmt: skip

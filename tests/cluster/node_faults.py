@@ -71,7 +71,7 @@ class Machine:
         """Restart or reconnect the node, and wait until it is ready."""
         node = self._disturb(name)
         machines.bring_back(node)
-        self.disturbed = [one for one in self.disturbed if one != node]
+        self.disturbed = [other for other in self.disturbed if other != node]
 
     def _disturb(self, name: str) -> Node:
         (node,) = (node for node in NODES if node.name == name)

@@ -79,13 +79,16 @@ class PlainClient:
         """Return when jobs have been added and processed after `since`."""
         for kind in ("added", "done"):
             wait_until(
-                lambda kind=kind: sum(at > since for at in self.events(kind).values()) > 20,
+                lambda kind=kind: sum(timestamp > since for timestamp in self.events(kind).values()) > 20,
                 f"jobs to be {kind}", seconds=seconds, every=1,
             )  # fmt: skip
 
     def longest_pause(self, since: float, kind: str = "added") -> float:
         """Return the longest time without an acknowledged job, in seconds."""
-        times = [since, *(at for at in self.events(kind).values() if at > since)]
+        times = [
+            since,
+            *(timestamp for timestamp in self.events(kind).values() if timestamp > since),
+        ]
         return max(later - earlier for earlier, later in pairwise(times))
 
     def longest_gap(self, since: float) -> float:

@@ -86,12 +86,12 @@ def service(name: str, port: int) -> dict[str, Any]:
 
 def stateful_redis(name: str, image: str, size: str) -> dict[str, Any]:
     """Return a plain single-replica Redis StatefulSet with a persistent volume."""
-    words = ("redis-server", "--dir", "/data", "--appendonly", "yes", "--protected-mode", "no")
+    command = ("redis-server", "--dir", "/data", "--appendonly", "yes", "--protected-mode", "no")
     ready = {"exec": {"command": ["redis-cli", "ping"]}, "periodSeconds": 1}
     mounts = [{"name": "data", "mountPath": "/data"}]
-    redis = container("redis", image, *words, readinessProbe=ready, volumeMounts=mounts)
+    redis = container("redis", image, *command, readinessProbe=ready, volumeMounts=mounts)
     template = {"metadata": {"labels": {"app": name}}, "spec": spec(redis)}
-    wanted = claim("data", size)
+    pvc = claim("data", size)
     return {
         "apiVersion": "apps/v1",
         "kind": "StatefulSet",
@@ -101,7 +101,7 @@ def stateful_redis(name: str, image: str, size: str) -> dict[str, Any]:
             "selector": {"matchLabels": {"app": name}},
             "serviceName": name,
             "template": template,
-            "volumeClaimTemplates": [{"metadata": wanted["metadata"], "spec": wanted["spec"]}],
+            "volumeClaimTemplates": [{"metadata": pvc["metadata"], "spec": pvc["spec"]}],
         },
     }
 

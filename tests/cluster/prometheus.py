@@ -39,17 +39,19 @@ class Prometheus:
     def ask(self, path: str, **parameters: str) -> Any:
         """Call the HTTP API and return the response's data."""
         query = urllib.parse.urlencode(parameters)
-        with urllib.request.urlopen(f"{self.url}/api/v1/{path}?{query}", timeout=30) as answer:
-            return json.load(answer)["data"]
+        with urllib.request.urlopen(f"{self.url}/api/v1/{path}?{query}", timeout=30) as response:
+            return json.load(response)["data"]
 
     def query(self, expression: str) -> list[dict[str, Any]]:
         """Evaluate an instant query."""
-        found: list[dict[str, Any]] = self.ask("query", query=expression)["result"]
-        return found
+        samples: list[dict[str, Any]] = self.ask("query", query=expression)["result"]
+        return samples
 
     def alerts(self) -> dict[str, str]:
         """Return the state of each alert that is pending or fires."""
-        return {one["labels"]["alertname"]: one["state"] for one in self.ask("alerts")["alerts"]}
+        return {
+            alert["labels"]["alertname"]: alert["state"] for alert in self.ask("alerts")["alerts"]
+        }
 
 
 @contextlib.contextmanager
@@ -80,10 +82,10 @@ def configuration(cluster: Cluster, namespace: str) -> str:
 
 def rules(cluster: Cluster, namespace: str) -> dict[str, str]:
     """Return the rule files that the operator made: name to text."""
-    made: dict[str, str] = cluster.get(
+    rule_files: dict[str, str] = cluster.get(
         "configmap", "-n", namespace, f"prometheus-{NAME}-rulefiles-0"
     )["data"]
-    return made
+    return rule_files
 
 
 @contextlib.contextmanager
@@ -151,16 +153,16 @@ def _kubelets() -> dict[str, Any]:
 
 
 def _has_both(cluster: Cluster, namespace: str) -> bool:
-    made = configuration(cluster, namespace)
-    return all(f"serviceMonitor/{namespace}/{name}/0" in made for name in ("redis", "kubelet"))
+    config = configuration(cluster, namespace)
+    return all(f"serviceMonitor/{namespace}/{name}/0" in config for name in ("redis", "kubelet"))
 
 
 def _write_configuration(cluster: Cluster, namespace: str, folder: Path, waits: str) -> None:
     """Write what the operator's pod would have mounted, with paths of this machine in it."""
-    made = configuration(cluster, namespace)
+    config = configuration(cluster, namespace)
     for name, value in VARIABLES.items():
-        made = made.replace(f"$({name})", value)
-    (folder / "prometheus.yaml").write_text(made.replace(RULES, f"{folder}/"))
+        config = config.replace(f"$({name})", value)
+    (folder / "prometheus.yaml").write_text(config.replace(RULES, f"{folder}/"))
     below = folder / f"prometheus-{NAME}-rulefiles-0"
     below.mkdir()
     for name, text in rules(cluster, namespace).items():
@@ -179,7 +181,10 @@ def _served(folder: Path) -> Iterator[Prometheus]:
         f"--web.listen-address={address}", "--log.level=warn",
     ]  # fmt: skip
     log = folder / "log"
-    with log.open("w") as told, subprocess.Popen(command, stdout=told, stderr=told) as process:
+    with (
+        log.open("w") as log_file,
+        subprocess.Popen(command, stdout=log_file, stderr=log_file) as process,
+    ):
         try:
             server = Prometheus(f"http://{address}", folder)
             processes.wait("Prometheus serves", lambda: _is_ready(server, process, log))
@@ -191,7 +196,7 @@ def _served(folder: Path) -> Iterator[Prometheus]:
 def _is_ready(server: Prometheus, process: subprocess.Popen[bytes], log: Path) -> bool:
     assert process.poll() is None, log.read_text()
     try:
-        with urllib.request.urlopen(f"{server.url}/-/ready", timeout=5) as answer:
-            return bool(answer.status == 200)
+        with urllib.request.urlopen(f"{server.url}/-/ready", timeout=5) as response:
+            return bool(response.status == 200)
     except OSError:
         return False

@@ -56,7 +56,7 @@ class Replicated:
         """Return the pods whose sentinel is stuck in a busy loop."""
         script = "cat /proc/1/status; sleep 1; cat /proc/1/status"
         where = ("-n", self.deployed.namespace, "exec")
-        told = {
+        statuses = {
             pod: self.deployed.cluster.try_kubectl(
                 *where, pod, "-c", "sentinel", "--", "sh", "-c", script
             ).stdout
@@ -64,7 +64,7 @@ class Replicated:
         }
         return [
             pod
-            for pod, text in told.items()  # output is incomplete during a restart by the probe
+            for pod, text in statuses.items()  # output is incomplete during a restart by the probe
             if len({line for line in text.splitlines() if line.startswith("voluntary")}) < 2
         ]
 

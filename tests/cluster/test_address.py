@@ -35,17 +35,23 @@ def deploy(cluster, namespace, folder, **keys):
 
 def master(deployed, asking=PODS[0]):
     """Return the master's pod as a sentinel names it, reached at the address of the Service."""
-    ask = ("redis-cli", "-h", "redis", "-p", "26379", "sentinel", "get-master-addr-by-name")
+    command = ("redis-cli", "-h", "redis", "-p", "26379", "sentinel", "get-master-addr-by-name")
     name = f"{deployed.namespace}.redis"
-    address = deployed.kubectl("exec", asking, "-c", "redis", "--", *ask, name).split()[0]
+    address = deployed.kubectl("exec", asking, "-c", "redis", "--", *command, name).split()[0]
     services = deployed.get("services")["items"]
-    return next(one["metadata"]["name"] for one in services if one["spec"]["clusterIP"] == address)
+    return next(
+        service["metadata"]["name"]
+        for service in services
+        if service["spec"]["clusterIP"] == address
+    )
 
 
 def server(deployed, pod):
     """Return the process ID of a pod's server, on our own cluster."""
     statuses = deployed.get("pod", pod)["status"]["containerStatuses"]
-    (container,) = (one["containerID"].split("//")[1] for one in statuses if one["name"] == "redis")
+    (container,) = (
+        status["containerID"].split("//")[1] for status in statuses if status["name"] == "redis"
+    )
     for folder in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # it has ended meanwhile
             is_inside = container in (folder / "cgroup").read_text()
@@ -75,8 +81,8 @@ def deployed(cluster, tmp_path_factory):
 
 def role_over_tls(deployed):
     tls = ("--tls", "--cacert", "/etc/redis-tls/tls.crt", "-p", "6380")
-    ask = ("redis-cli", "-h", f"redis.{deployed.namespace}.svc.cluster.local", *tls, "role")
-    return deployed.kubectl("exec", PODS[0], "-c", "redis", "--", *ask).split()[0]
+    command = ("redis-cli", "-h", f"redis.{deployed.namespace}.svc.cluster.local", *tls, "role")
+    return deployed.kubectl("exec", PODS[0], "-c", "redis", "--", *command).split()[0]
 
 
 @pytest.mark.xdist_group("address")
@@ -94,7 +100,7 @@ def test_all_volumes_grow_while_the_pods_keep_running(deployed):
 @pytest.mark.xdist_group("address")
 @pytest.mark.sentinels
 @pytest.mark.thorough
-def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
+def test_the_address_follows_the_master_and_no_job_is_lost(deployed, report_metrics):
     client = PlainClient(deployed.cluster, deployed.namespace)
     client.start(SECRET)
     deployed.wait_for_sentinels()
@@ -113,15 +119,21 @@ def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
 
     for fault in (freeze, delete) if deployed.cluster.node_faults else (delete,):
         wait_steady(deployed)
-        former, began = master(deployed), time.time()
+        former, started_at = master(deployed), time.time()
         witness = next(pod for pod in PODS if pod != former)
         fault(former, witness)
         client.wait_flowing(time.time())
-        tell(f"plain client, {fault.__name__} the master: {client.longest_pause(began):.1f}s")
+        report_metrics(
+            f"plain client, {fault.__name__} the master: {client.longest_pause(started_at):.1f}s"
+        )
         assert master(deployed, witness) != former
         assert not client.lost(master(deployed, witness))
         if fault is delete:  # it has handed over
-            assert not [at for at in client.events("refused").values() if at > began]
+            assert not [
+                timestamp
+                for timestamp in client.events("refused").values()
+                if timestamp > started_at
+            ]
         assert role_over_tls(deployed) == "master"
     assert "6380" in deployed.sturdis("connect").stdout
 
@@ -129,16 +141,16 @@ def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
 def typed(advice, option):
     """Run the command with that option, as doctor printed it."""
     (command,) = re.findall(rf"(?m)^  sturdis (doctor .*{option} .*)$", advice)
-    done = sturdis(*shlex.split(command), "--yes", timeout=300)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    result = sturdis(*shlex.split(command), "--yes", timeout=300)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 @pytest.mark.xdist_group("crashes")
 @pytest.mark.sentinels
 @pytest.mark.thorough
 def test_plain_client_survives_lost_node_and_advice_recovers_the_pod(
-    cluster, machine, namespace, tmp_path, tell
+    cluster, machine, namespace, tmp_path, report_metrics
 ):
     allow_all_nodes(cluster, namespace)
     pod = {"nodeSelector": {places.POOL: places.CRASHED}}
@@ -152,7 +164,7 @@ def test_plain_client_survives_lost_node_and_advice_recovers_the_pod(
     client.start(SECRET, nodeSelector={places.POOL: places.STEADY})
 
     gap = crash(machine, client, nodes[lone])
-    tell(f"the seed's client, the master's node crashes: longest gap {gap:.1f}s")
+    report_metrics(f"the seed's client, the master's node crashes: longest gap {gap:.1f}s")
     assert not client.lost(master(deployed, witness))
 
     seen = follow_advice(deployed, machine, lone, nodes[lone])
@@ -166,52 +178,56 @@ def nodes_of(deployed):
 
 def crash(machine, client, node):
     """Return the client's longest gap, once jobs flow again although the node stays off."""
-    began = time.time()
+    started_at = time.time()
     machine.crash(node)
     client.wait_flowing(time.time())
-    return client.longest_gap(began)
+    return client.longest_gap(started_at)
 
 
 @pytest.mark.thorough
-@pytest.mark.alone
-def test_each_node_crashes_in_turn(cluster, machine, namespace, tmp_path, tell):
+@pytest.mark.masters_without_replicas
+def test_each_node_crashes_in_turn(cluster, machine, namespace, tmp_path, report_metrics):
     allow_all_nodes(cluster, namespace)
     deployed = deploy(cluster, namespace, tmp_path)
     nodes = nodes_of(deployed)
-    (own,) = {node.name for node in places.NODES} - set(nodes.values())
+    (client_node,) = {node.name for node in places.NODES} - set(nodes.values())
     client = PlainClient(cluster, namespace)
-    client.start(SECRET, nodeName=own)
-    change(deployed, client, tell, "to a proxy on every node", proxy={"everyNode": True})
+    client.start(SECRET, nodeName=client_node)
+    change(deployed, client, report_metrics, "to a proxy on every node", proxy={"everyNode": True})
     for pod, node in nodes.items():
         role = "master" if master(deployed) == pod else "replica"
         gap = crash(machine, client, node)
-        missing = client.lost(master(deployed, next(one for one in PODS if one != pod)))
-        tell(f"the seed's client, {node} ({role}) crashes: {len(missing)} lost, gap {gap:.1f}s")
+        missing = client.lost(master(deployed, next(other for other in PODS if other != pod)))
+        report_metrics(
+            f"the seed's client, {node} ({role}) crashes: {len(missing)} lost, gap {gap:.1f}s"
+        )
         assert not missing
         machine.bring_back(node)
         cluster.wait_ready(namespace, pod)
         wait_steady(deployed)
-    change(deployed, client, tell, "back to two proxies")
+    change(deployed, client, report_metrics, "back to two proxies")
 
 
 @pytest.mark.thorough
-@pytest.mark.alone
-def test_a_drained_node_hands_over(cluster, namespace, tmp_path, tell):
+@pytest.mark.masters_without_replicas
+def test_a_drained_node_hands_over(cluster, namespace, tmp_path, report_metrics):
     allow_all_nodes(cluster, namespace)
     deployed = deploy(cluster, namespace, tmp_path)
     nodes = nodes_of(deployed)
-    (own,) = {node.name for node in places.NODES} - set(nodes.values())
+    (client_node,) = {node.name for node in places.NODES} - set(nodes.values())
     client = PlainClient(cluster, namespace)
-    client.start(SECRET, nodeName=own)
-    pod, began = master(deployed), time.time()
+    client.start(SECRET, nodeName=client_node)
+    pod, started_at = master(deployed), time.time()
     ours = "--pod-selector=app.kubernetes.io/managed-by=sturdis"
     try:
         cluster.kubectl("drain", nodes[pod], ours, "--delete-emptydir-data", "--timeout=120s")
         client.wait_flowing(time.time())
     finally:
         cluster.kubectl("uncordon", nodes[pod])
-    tell(f"the seed's client, a drain: writes waited {client.longest_pause(began):.1f}s")
-    successor = master(deployed, next(one for one in PODS if one != pod))
+    report_metrics(
+        f"the seed's client, a drain: writes waited {client.longest_pause(started_at):.1f}s"
+    )
+    successor = master(deployed, next(other for other in PODS if other != pod))
     assert successor != pod
     assert not client.events("refused")
     assert not client.lost(successor)
@@ -219,21 +235,23 @@ def test_a_drained_node_hands_over(cluster, namespace, tmp_path, tell):
 
 @pytest.mark.thorough
 @pytest.mark.timeout(1200)
-def test_a_rollout_changes_the_master_once(cluster, namespace, tmp_path, tell):
+def test_a_rollout_changes_the_master_once(cluster, namespace, tmp_path, report_metrics):
     deployed = deploy(cluster, namespace, tmp_path)
     client = PlainClient(cluster, namespace)
     client.start(SECRET)
     for number, pod in enumerate(reversed(PODS)):
         make_master(deployed, pod)
         epoch = epoch_of(deployed)
-        change(deployed, client, tell, f"rollout from {pod}", pod={"cpu": f"{101 + number}m"})
+        change(
+            deployed, client, report_metrics, f"rollout from {pod}", pod={"cpu": f"{101 + number}m"}
+        )
         after = epoch_of(deployed)
         assert after == epoch + 1, "the master changed once"
 
 
 @pytest.mark.thorough
 @pytest.mark.tier("gitops")
-def test_argo_cd_changes_the_proxies(cluster, tmp_path, tell):
+def test_argo_cd_changes_the_proxies(cluster, tmp_path, report_metrics):
     lines = "topology: sentinel\nstorage: {size: 1Gi}\n"
     with argocd.running(), gitops.kept(cluster, tmp_path, "base", "redis", lines) as kept:
         kept.application.until(lambda status: gitops.state(status)[0] == "Synced")
@@ -245,10 +263,12 @@ def test_argo_cd_changes_the_proxies(cluster, tmp_path, tell):
         client = PlainClient(cluster, kept.namespace)
         client.start(SECRET)
         for key, kind in (("true", "daemonset"), ("false", "deployment")):
-            began = time.time()
+            started_at = time.time()
             kept.change(f"{lines}proxy: {{everyNode: {key}}}\n")
             client.wait_flowing(time.time())
-            tell(f"Argo CD, to a {kind}: writes waited {client.longest_pause(began):.1f}s")
+            report_metrics(
+                f"Argo CD, to a {kind}: writes waited {client.longest_pause(started_at):.1f}s"
+            )
             left = kept.kubectl("get", "daemonsets,deployments", "--output=name")
             assert left.split() == [f"{kind}.apps/redis-proxy"]
         assert not client.events("refused")
@@ -259,12 +279,14 @@ def change(deployed, client, tell, what, **keys):
     """Apply another spec under load; no job is refused or lost."""
     applying = Applying(deployed.cluster, deployed.namespace, deployed.file.parent)
     applying.spec(topology="sentinel", access={}, **keys)
-    began = time.time()
-    done = applying.run("--yes", wait="600")
-    assert done.returncode == 0, done.stdout + done.stderr
+    started_at = time.time()
+    result = applying.run("--yes", wait="600")
+    assert result.returncode == 0, result.stdout + result.stderr
     client.wait_flowing(time.time())
-    tell(f"the seed's client, {what}: writes waited {client.longest_pause(began):.1f}s")
-    assert not [at for at in client.events("refused").values() if at > began]
+    tell(f"the seed's client, {what}: writes waited {client.longest_pause(started_at):.1f}s")
+    assert not [
+        timestamp for timestamp in client.events("refused").values() if timestamp > started_at
+    ]
     assert not client.lost(master(deployed))
 
 
@@ -292,23 +314,23 @@ def test_server_behind_a_policy_is_probed_from_inside_before_moving(cluster, mac
 def follow_advice(deployed, machine, pod, node):
     """Move a pod off a crashed node and take the node back, as advised; return the evidence."""
     lost(deployed.cluster, node)
-    found = doctor(deployed).find("node.silent")
-    assert pod in found["what"]
-    printed = typed(found["do"], "--node-is-off")
+    finding = doctor(deployed).find("node.silent")
+    assert pod in finding["what"]
+    printed = typed(finding["do"], "--node-is-off")
     moved_to = deployed.get("pod", pod)["spec"]["nodeName"]
     assert moved_to != node
     assert f"is ready on node {moved_to} " in printed
     machine.power_on(node)
     deployed.cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready", "--timeout=90s")
     typed(doctor(deployed).find("node.returned")["do"], "--node-returned")
-    return found["seen"]
+    return finding["seen"]
 
 
 def epoch_of(deployed):
     """Return the sentinels' count of failovers."""
-    ask = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis -p 26379 sentinel masters"
-    words = deployed.kubectl("exec", PODS[0], "-c", "redis", "--", "sh", "-c", ask).split()
-    return int(words[words.index("config-epoch") + 1])
+    command = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis -p 26379 sentinel masters"
+    fields = deployed.kubectl("exec", PODS[0], "-c", "redis", "--", "sh", "-c", command).split()
+    return int(fields[fields.index("config-epoch") + 1])
 
 
 def make_master(deployed, pod):

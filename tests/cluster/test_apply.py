@@ -16,9 +16,9 @@ KEYS = ("password", "exporter-password", "sturdis-password")
 def applying(cluster, tmp_path) -> Iterator[Applying]:
     """Give a spec whose namespace is not there yet."""
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}", create=False) as name:
-        found = Applying(cluster, name, tmp_path)
-        found.spec()
-        yield found
+        runner = Applying(cluster, name, tmp_path)
+        runner.spec()
+        yield runner
 
 
 def test_apply_deploys_and_is_idempotent(applying):
@@ -26,8 +26,8 @@ def test_apply_deploys_and_is_idempotent(applying):
     assert first["serves"]
     assert set(changed(first).values()) == {"create"}
     assert applying.redis("ping") == "PONG"
-    again = applying.apply()
-    assert (changed(again), again["serves"]) == ({}, True)
+    second = applying.apply()
+    assert (changed(second), second["serves"]) == ({}, True)
     assert "Nothing to change" in applying.run().stderr  # and so nobody is asked
 
 
@@ -36,26 +36,26 @@ def test_a_change_is_shown_rolls_the_pod_and_keeps_the_data(applying):
     applying.redis("set", "kept", "yes")
     pod = applying.get("pod", "redis-0")["metadata"]["uid"]
     applying.spec(memory={"limit": "192Mi"})
-    shown = applying.run("--dry-run")
-    assert shown.returncode == 0
-    assert f"{LIMIT}: 128Mi → 192Mi" in shown.stdout
+    dry_run = applying.run("--dry-run")
+    assert dry_run.returncode == 0
+    assert f"{LIMIT}: 128Mi → 192Mi" in dry_run.stdout
     assert applying.get("pod", "redis-0")["metadata"]["uid"] == pod
-    told = applying.apply()
-    assert changed(told)["statefulset/redis"] == "change"
-    assert "service/redis" not in changed(told)
+    report = applying.apply()
+    assert changed(report)["statefulset/redis"] == "change"
+    assert "service/redis" not in changed(report)
     assert applying.get("pod", "redis-0")["metadata"]["uid"] != pod
     assert applying.redis("get", "kept") == "yes"
 
 
 def test_without_a_terminal_only_changes_require_confirmation(applying):
-    made = applying.run()
-    assert made.returncode == 0, made.stderr
-    assert "create statefulset/redis" in plan_rows(made.stderr)
+    created = applying.run()
+    assert created.returncode == 0, created.stderr
+    assert "create statefulset/redis" in plan_rows(created.stderr)
     applying.spec(memory={"limit": "192Mi"})
-    done = applying.run()
-    assert done.returncode == 2
-    assert "error[usage.not_agreed]" in done.stderr
-    assert f"{LIMIT}: 128Mi → 192Mi" in done.stderr
+    result = applying.run()
+    assert result.returncode == 2
+    assert "error[usage.not_agreed]" in result.stderr
+    assert f"{LIMIT}: 128Mi → 192Mi" in result.stderr
     assert applying.get("statefulset", "redis")["metadata"]["generation"] == 1
 
 
@@ -88,9 +88,9 @@ def test_a_deployment_with_passwords_serves_and_shows_none(applying):
     (command,) = commands_in(incomplete["do"])
     assert typed(command, applying.folder).returncode == 0
     assert applying.get("secret", "redis-access")["data"].items() > before.items()
-    done = applying.run("--yes")
-    assert done.returncode == 0, done.stderr
-    assert "a-password-of" not in done.stdout + done.stderr
+    result = applying.run("--yes")
+    assert result.returncode == 0, result.stderr
+    assert "a-password-of" not in result.stdout + result.stderr
     # REDISCLI_AUTH is in the container: the client of the image finds it.
     assert applying.redis("ping") == "PONG"
     unknown = applying.redis("--user", "nobody", "--pass", "wrong", "ping")
@@ -98,10 +98,10 @@ def test_a_deployment_with_passwords_serves_and_shows_none(applying):
 
 
 def test_interrupted_wait_keeps_the_change_and_gives_a_next_step(applying):
-    status, told = applying.interrupted("Done: create configmap/redis-dashboard")
+    status, output = applying.interrupted("Done: create configmap/redis-dashboard")
     assert status == 130
-    assert "All changes were applied" in told
-    assert "get pods,pvc,events" in told
+    assert "All changes were applied" in output
+    assert "get pods,pvc,events" in output
     assert changed(applying.apply()) == {}
 
 
@@ -115,12 +115,12 @@ def test_next_apply_fixes_a_broken_change(applying):
     error = next(error for error in errors if "redis:8.0.99" in error["why"])  # once it was pulled
     assert error["code"] == "cluster.not_serving"
     applying.spec()
-    told = applying.apply()
-    assert changed(told) == {"statefulset/redis": "change", "pod/redis-0": "replace"}
+    report = applying.apply()
+    assert changed(report) == {"statefulset/redis": "change", "pod/redis-0": "replace"}
     assert applying.redis("get", "kept") == "yes"
 
 
 def test_waiting_can_be_skipped(applying):
-    told = applying.apply(wait="0")
-    assert not told["serves"]
-    assert changed(told)["statefulset/redis"] == "create"
+    report = applying.apply(wait="0")
+    assert not report["serves"]
+    assert changed(report)["statefulset/redis"] == "create"

@@ -18,9 +18,9 @@ OPEN = ("--protected-mode", "no", "--dir", "/data")
 
 @pytest.fixture
 def applying(cluster, namespace, tmp_path) -> Applying:
-    found = Applying(cluster, namespace, tmp_path)
-    found.spec(storage={"size": "2Gi"})
-    return found
+    runner = Applying(cluster, namespace, tmp_path)
+    runner.spec(storage={"size": "2Gi"})
+    return runner
 
 
 def server_of(*arguments: str, volume: str = "data") -> dict[str, Any]:
@@ -76,13 +76,13 @@ def test_adopts_statefulset_with_claim_and_data(applying):
     assert (small["code"], "patch pvc data-redis-0" in small["do"]) == ("cluster.claim", True)
     grow(applying)
     claim = applying.get("pvc", "data-redis-0")["metadata"]["uid"]
-    shown = applying.run("--dry-run", "--adopt").stdout
+    output = applying.run("--dry-run", "--adopt").stdout
     recreated = "re-create statefulset/redis selector, serviceName, podManagementPolicy"
-    assert any(row.startswith(recreated) for row in plan_rows(shown))
-    assert "the pod keeps running" in shown
-    assert "--appendonly" not in shown  # what others wrote may hold a password
-    told = changed(applying.apply("--adopt"))
-    assert (told["pod/redis-0"], told["statefulset/redis"]) == ("label", "re-create")
+    assert any(row.startswith(recreated) for row in plan_rows(output))
+    assert "the pod keeps running" in output
+    assert "--appendonly" not in output  # what others wrote may hold a password
+    actions = changed(applying.apply("--adopt"))
+    assert (actions["pod/redis-0"], actions["statefulset/redis"]) == ("label", "re-create")
     assert applying.redis("get", "kept") == "yes"
     assert applying.get("pvc", "data-redis-0")["metadata"]["uid"] == claim
     assert changed(applying.apply()) == {}
@@ -97,8 +97,8 @@ def test_adoption_resumes_after_the_deletion(applying):
     applying.kubectl("delete", "statefulset", "redis", "--cascade=orphan")
     pod = applying.get("pod", "redis-0")["metadata"]
     assert "ownerReferences" not in pod
-    told = changed(applying.apply("--adopt"))
-    assert told["statefulset/redis"] == "create"
+    actions = changed(applying.apply("--adopt"))
+    assert actions["statefulset/redis"] == "create"
     assert applying.redis("get", "kept") == "yes"
     assert changed(applying.apply()) == {}
 
@@ -107,10 +107,10 @@ def test_adoption_resumes_after_the_deletion(applying):
 def test_adoption_resumes_after_any_step(applying):
     by_hand(applying)
     grow(applying)
-    done: list[str] = []
+    completed: list[str] = []
 
     def stop(step: Step) -> None:
-        done.append(str(step.ref))
+        completed.append(str(step.ref))
         raise KeyboardInterrupt
 
     for _step in range(20):
@@ -122,9 +122,9 @@ def test_adoption_resumes_after_any_step(applying):
         except KeyboardInterrupt:
             continue
         break
-    assert (applied.serves, list(applied.plan.changing)) == (True, [])
-    assert done.count("statefulset/redis") == 1
-    assert len(done) == len(set(done))  # nothing was done twice
+    assert (applied.serves, list(applied.plan.mutating_steps)) == (True, [])
+    assert completed.count("statefulset/redis") == 1
+    assert len(completed) == len(set(completed))  # nothing was done twice
     assert applying.redis("get", "kept") == "yes"
 
 
@@ -143,12 +143,12 @@ def test_ctrl_c_names_the_step_and_how_to_resume(applying):
     def is_deleted() -> bool:
         return "deletionTimestamp" in applying.get("service", "redis")["metadata"]
 
-    done = "Done: create configmap/redis-config"
-    status, told = applying.interrupted(done, "--adopt", until=is_deleted)
-    assert status == 130, told
-    assert 'Interrupted during the step "re-create service/redis"' in told
+    marker = "Done: create configmap/redis-config"
+    status, output = applying.interrupted(marker, "--adopt", until=is_deleted)
+    assert status == 130, output
+    assert 'Interrupted during the step "re-create service/redis"' in output
     spec = applying.folder / "sturdis.yaml"
-    assert f"sturdis apply --context {applying.cluster.context} --spec {spec} --adopt\n" in told
+    assert f"sturdis apply --context {applying.cluster.context} --spec {spec} --adopt\n" in output
     applying.kubectl("patch", "service", "redis", '--patch={"metadata": {"finalizers": null}}')
     applying.apply("--adopt")
     assert applying.redis("get", "kept") == "yes"
@@ -183,8 +183,8 @@ def test_adoption_requires_aof(applying, arguments):
 
 def until_rewritten(applying: Applying) -> None:
     """Ask until the append-only file is whole, as the refusal says; the server does the work."""
-    done = "aof_rewrite_in_progress:0"
-    wait_until(lambda: done in applying.redis("info", "persistence"), "the rewrite's end")
+    marker = "aof_rewrite_in_progress:0"
+    wait_until(lambda: marker in applying.redis("info", "persistence"), "the rewrite's end")
 
 
 def test_password_protected_server_is_not_adopted_unchecked(applying):

@@ -18,8 +18,8 @@ def test_memory_is_not_lowered_below_the_data(applying):
     for number in range(5):
         applying.redis("setrange", f"cache:{number}", "10000000", "x")
     applying.spec(access={}, memory={"limit": "64Mi"})
-    for words in ((), ("--prepare",)):
-        error = applying.refused(*words)
+    for args in ((), ("--prepare",)):
+        error = applying.refused(*args)
         assert error["code"] == "cluster.memory"
         assert "set memory: {limit: " in error["do"]
     assert applying.get("pod", "redis-0")["spec"]["containers"][0]["resources"]["limits"] == {
@@ -40,9 +40,9 @@ def test_single_server_restarts_with_the_scripts_for_sentinel(applying):
         "annotate", "pod", "redis-0", "refresh=now"
     )  # so the kubelet syncs its volumes
 
-    def inside(*words):
-        place = ("-n", applying.namespace, "exec", "redis-0", "-c", "redis", "--")
-        return applying.cluster.try_kubectl(*place, *words).stdout.strip()
+    def inside(*args):
+        exec_args = ("-n", applying.namespace, "exec", "redis-0", "-c", "redis", "--")
+        return applying.cluster.try_kubectl(*exec_args, *args).stdout.strip()
 
     def restarts():
         statuses = applying.get("pod", "redis-0")["status"]["containerStatuses"]

@@ -18,10 +18,10 @@ PLAIN = {"monitoring": {"serviceMonitor": False, "rules": False}}
 @pytest.fixture
 def applying(cluster, namespace, tmp_path) -> Iterator[Applying]:
     """Give a spec whose namespace is not there yet."""
-    found = Applying(cluster, f"{namespace}-own", tmp_path)
-    found.spec(**PLAIN)
-    yield found
-    cluster.kubectl("delete", "namespace", found.namespace, "--ignore-not-found", "--wait=false")
+    runner = Applying(cluster, f"{namespace}-own", tmp_path)
+    runner.spec(**PLAIN)
+    yield runner
+    cluster.kubectl("delete", "namespace", runner.namespace, "--ignore-not-found", "--wait=false")
 
 
 @pytest.mark.usefixtures("machine")
@@ -35,9 +35,9 @@ def test_applies_without_permission_to_change_the_namespace(applying):
         "label", "namespace", applying.namespace,
         "pod-security.kubernetes.io/enforce=baseline", "--overwrite",
     )  # fmt: skip
-    told = applying.apply(context=LIMITED)
-    assert changed(told) == {}
-    (kept,) = (one for one in told["steps"] if one["action"] == "keep")
+    report = applying.apply(context=LIMITED)
+    assert changed(report) == {}
+    (kept,) = (step for step in report["steps"] if step["action"] == "keep")
     assert kept["object"] == f"namespace/{applying.namespace}"
     assert "enforce" in kept["note"]
     assert "no permission to change it" in kept["note"]
@@ -46,7 +46,7 @@ def test_applies_without_permission_to_change_the_namespace(applying):
 @pytest.fixture
 def strict(applying) -> Iterator[str]:
     """Give the words of a policy by which nothing of ours may be in namespace `default`."""
-    name, words = applying.namespace, "nothing is deployed to default"
+    name, message = applying.namespace, "nothing is deployed to default"
     rule = {
         "apiGroups": ["apps"],
         "apiVersions": ["v1"],
@@ -57,7 +57,10 @@ def strict(applying) -> Iterator[str]:
     checked = {
         "matchConstraints": {"resourceRules": [rule]},
         "validations": [
-            {"expression": f"object.metadata.labels['{LABEL}'] != '{name[:40]}'", "message": words}
+            {
+                "expression": f"object.metadata.labels['{LABEL}'] != '{name[:40]}'",
+                "message": message,
+            }
         ],
     }
     bound = {
@@ -71,7 +74,7 @@ def strict(applying) -> Iterator[str]:
         head | {"kind": "ValidatingAdmissionPolicy", "spec": checked},
         head | {"kind": "ValidatingAdmissionPolicyBinding", "spec": bound},
     )
-    yield words
+    yield message
     for kind in ("validatingadmissionpolicybinding", "validatingadmissionpolicy"):
         applying.cluster.kubectl("delete", kind, name)
 
@@ -82,8 +85,8 @@ def test_policy_of_another_namespace_does_not_block_apply(applying, strict):
     wait_until(lambda: strict in applying.run("--dry-run").stdout, "the policy is enforced")
     rows = plan_rows(applying.run("--dry-run").stdout)
     assert any(row.startswith(f"create statefulset/{name} not validated") for row in rows)
-    told = applying.apply()
-    assert told["serves"]
+    report = applying.apply()
+    assert report["serves"]
     assert changed(applying.apply()) == {}
 
 

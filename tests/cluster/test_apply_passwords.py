@@ -18,13 +18,13 @@ SECRET = "redis-passwords"
 def applying(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Applying]:
     """Give a deployment whose spec says nothing of access, applied once."""
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}", create=False) as name:
-        found = Applying(cluster, name, tmp_path_factory.mktemp("passwords"))
-        found.spec(access={})
-        done = found.run()
-        assert done.returncode == 0, done.stderr
-        assert f"get secret {SECRET}" in done.stdout
-        assert password(found) not in done.stdout + done.stderr
-        yield found
+        runner = Applying(cluster, name, tmp_path_factory.mktemp("passwords"))
+        runner.spec(access={})
+        result = runner.run()
+        assert result.returncode == 0, result.stderr
+        assert f"get secret {SECRET}" in result.stdout
+        assert password(runner) not in result.stdout + result.stderr
+        yield runner
 
 
 def password(applying: Applying, key: str = "password") -> str:
@@ -48,15 +48,15 @@ def test_password_is_enforced_and_the_containers_client_has_it(applying):
 
 def test_second_apply_reuses_the_secret(applying):
     before = password(applying)
-    told = applying.apply()
-    assert (changed(told), told["warnings"]) == ({}, [])
+    report = applying.apply()
+    assert (changed(report), report["warnings"]) == ({}, [])
     assert password(applying) == before
 
 
 def test_verify_finds_the_secret_without_the_spec(applying):
     where = ("--context", applying.cluster.context, "--spec", str(applying.folder / "sturdis.yaml"))
-    answer = applying.sturdis("verify", *where, "--json")
-    checks = {one["id"]: one for one in json.loads(answer.stdout)["checks"]}
+    result = applying.sturdis("verify", *where, "--json")
+    checks = {check["id"]: check for check in json.loads(result.stdout)["checks"]}
     assert checks["access"]["seen"] == "a password is required"
     assert checks["cluster.drift"]["verdict"] == "pass"
 
@@ -79,10 +79,10 @@ def test_both_passwords_work_without_a_restart(applying):
 
 def test_open_deployment_gets_no_password_unless_requested(cluster, tmp_path):
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}", create=False) as name:
-        found = Applying(cluster, name, tmp_path)
-        found.spec()
-        assert any("has no password" in one for one in found.apply()["warnings"])
-        found.spec(access={})
-        told = found.apply()
-        assert changed(told) == {}
-        assert any("has no password" in one for one in told["warnings"])
+        runner = Applying(cluster, name, tmp_path)
+        runner.spec()
+        assert any("has no password" in warning for warning in runner.apply()["warnings"])
+        runner.spec(access={})
+        report = runner.apply()
+        assert changed(report) == {}
+        assert any("has no password" in warning for warning in report["warnings"])

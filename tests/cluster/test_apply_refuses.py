@@ -18,9 +18,9 @@ MONITORS = "servicemonitors.monitoring.coreos.com"
 @pytest.fixture
 def applying(cluster, namespace, tmp_path) -> Applying:
     """Give a spec whose namespace is there and empty; it still is where something was refused."""
-    found = Applying(cluster, namespace, tmp_path)
-    found.spec()
-    return found
+    runner = Applying(cluster, namespace, tmp_path)
+    runner.spec()
+    return runner
 
 
 def is_empty(applying: Applying) -> bool:
@@ -49,10 +49,10 @@ def test_unknown_context_gets_a_suggestion(applying):
 )
 def test_reports_rejected_credentials(applying, server, token, code):
     content = yaml.safe_load(applying.cluster.kubeconfig.read_text())
-    for one in content["clusters"]:
-        one["cluster"]["server"] = server or one["cluster"]["server"]
-    for one in content["users"]:
-        one["user"] = {"token": token}
+    for entry in content["clusters"]:
+        entry["cluster"]["server"] = server or entry["cluster"]["server"]
+    for entry in content["users"]:
+        entry["user"] = {"token": token}
     other = applying.folder / "kubeconfig"
     other.write_text(yaml.safe_dump(content))
     error = applying.refused(kubeconfig=other)
@@ -62,9 +62,9 @@ def test_reports_rejected_credentials(applying, server, token, code):
 
 def test_rejects_untrusted_certificate(applying):
     content = yaml.safe_load(applying.cluster.kubeconfig.read_text())
-    for one in content["clusters"]:
-        one["cluster"].pop("certificate-authority-data", None)
-        one["cluster"].pop("certificate-authority", None)
+    for entry in content["clusters"]:
+        entry["cluster"].pop("certificate-authority-data", None)
+        entry["cluster"].pop("certificate-authority", None)
     other = applying.folder / "kubeconfig"
     other.write_text(yaml.safe_dump(content))
     error = applying.refused(kubeconfig=other)
@@ -92,9 +92,9 @@ def test_names_missing_permission(applying):
     assert is_empty(applying)
     everything["statefulsets"].append("create")
     grant(applying.cluster, applying.namespace, LIMITED, everything)
-    told = applying.apply(context=LIMITED)
-    assert told["serves"]
-    assert any("without permission to watch events" in one for one in told["warnings"])
+    report = applying.apply(context=LIMITED)
+    assert report["serves"]
+    assert any("without permission to watch events" in warning for warning in report["warnings"])
 
 
 def foreign_service(applying: Applying, **meta: object) -> None:
@@ -200,7 +200,7 @@ def test_rejects_secret_with_an_empty_password(applying):
 @pytest.fixture
 def policy(applying) -> Iterator[str]:
     """Give the words of a policy that lets no StatefulSet into the namespace."""
-    name, words = applying.namespace, "sets are made by the platform team"
+    name, message = applying.namespace, "sets are made by the platform team"
     rule = {
         "apiGroups": ["apps"],
         "apiVersions": ["v1"],
@@ -211,7 +211,7 @@ def policy(applying) -> Iterator[str]:
     where = {"matchLabels": {"kubernetes.io/metadata.name": name}}
     checked = {
         "matchConstraints": {"resourceRules": [rule]},
-        "validations": [{"expression": "false", "message": words}],
+        "validations": [{"expression": "false", "message": message}],
     }
     bound = {
         "policyName": name,
@@ -223,15 +223,15 @@ def policy(applying) -> Iterator[str]:
         head | {"kind": "ValidatingAdmissionPolicyBinding", "spec": bound},
     )
     manifest = yamltext.stream(
-        one for one in objects.deployment(applying.read()).values() if one["kind"] == "StatefulSet"
+        obj for obj in objects.deployment(applying.read()).values() if obj["kind"] == "StatefulSet"
     )
     for _attempt in range(100):  # until the API server has read it
-        tried = applying.cluster.try_kubectl(
+        result = applying.cluster.try_kubectl(
             "create", "--dry-run=server", "-f", "-", given=manifest
         )
-        if tried.returncode:
+        if result.returncode:
             break
-    yield words
+    yield message
     for kind in ("validatingadmissionpolicybinding", "validatingadmissionpolicy"):
         applying.cluster.kubectl("delete", kind, name)
 
@@ -275,16 +275,16 @@ def serve(applying: Applying, *, is_served: bool) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.alone
+@pytest.mark.masters_without_replicas
 @pytest.mark.usefixtures("machine")
 def test_missing_crds_are_skipped_with_a_note(applying):
     serve(applying, is_served=False)
     try:
-        told = applying.apply()
+        report = applying.apply()
     finally:
         serve(applying, is_served=True)
-    (skipped,) = (one for one in told["steps"] if one["action"] == "skip")
+    (skipped,) = (step for step in report["steps"] if step["action"] == "skip")
     assert skipped["object"] == "servicemonitor/redis"
     assert "CRD is not installed" in skipped["note"]
-    assert told["serves"]
+    assert report["serves"]
     assert changed(applying.apply()) == {"servicemonitor/redis": "create"}

@@ -36,15 +36,18 @@ def archived(
     if keys:
         lines = lines.replace("secret:", "keySecret: archive-key, secret:")
     how = {"lines": lines, "password": request.param}
-    with deployments.deployed(cluster, tmp_path, **how, ready=False) as found, using_keys(*keys):
+    with (
+        deployments.deployed(cluster, tmp_path, **how, ready=False) as deployment,
+        using_keys(*keys),
+    ):
         for key in keys:
-            found.kubectl(
+            deployment.kubectl(
                 "create", "secret", "generic", "archive-key", f"--from-file=key={key.path}"
             )
-        words = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
-        found.kubectl("create", "secret", "generic", "bucket", *words)
-        cluster.wait_ready(found.namespace, POD)
-        yield found
+        literals = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
+        deployment.kubectl("create", "secret", "generic", "bucket", *literals)
+        cluster.wait_ready(deployment.namespace, POD)
+        yield deployment
 
 
 def test_restores_jobs_after_the_claim_is_deleted(archived: Deployed):
@@ -82,8 +85,8 @@ def test_restores_jobs_after_the_claim_is_deleted(archived: Deployed):
 
 
 def _archive(archived: Deployed, task: str):
-    place = ("--context", archived.cluster.context, "--spec", str(archived.file))
-    return sturdis("archive", task, *place, timeout=300)
+    target_args = ("--context", archived.cluster.context, "--spec", str(archived.file))
+    return sturdis("archive", task, *target_args, timeout=300)
 
 
 def _replace_damaged_claim(archived: Deployed, claim: str) -> None:

@@ -37,31 +37,31 @@ def disk_that_fails(pid: int) -> Iterator[None]:
 
 def is_traced(pid: int) -> bool:
     """Tell whether all threads of a process are held by a tracer."""
-    told = [path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/status")]
-    return not any("TracerPid:\t0\n" in status for status in told)
+    statuses = [path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/status")]
+    return not any("TracerPid:\t0\n" in status for status in statuses)
 
 
 @pytest.mark.parametrize("release", ["7.0.15", "8.0.2"])
 @pytest.mark.thorough
 def test_failed_fsync_in_a_pod_is_reported_and_healed(cluster, tmp_path, release):
     engine = f'engine: {{image: "redis:{release}"}}\n'
-    with deployments.deployed(cluster, tmp_path, lines=engine) as found:
-        assert redis(found, "set", "kept", "value") == "OK"
-        with disk_that_fails(server(found)):
-            redis(found, "set", "acknowledged", "value")
-            wait_until(lambda: "MISCONF" in redis(found, "del", "nothing"), "MISCONF")
-        assert "MISCONF" in redis(found, "del", "nothing"), "it stays so by itself"
+    with deployments.deployed(cluster, tmp_path, lines=engine) as deployment:
+        assert redis(deployment, "set", "kept", "value") == "OK"
+        with disk_that_fails(server(deployment)):
+            redis(deployment, "set", "acknowledged", "value")
+            wait_until(lambda: "MISCONF" in redis(deployment, "del", "nothing"), "MISCONF")
+        assert "MISCONF" in redis(deployment, "del", "nothing"), "it stays so by itself"
 
-        told = doctor(found).find("persistence.write")
-        assert "--heal" in told["do"]
-        healed = found.sturdis("doctor", "--heal", "--yes", "--json")
+        finding = doctor(deployment).find("persistence.write")
+        assert "--heal" in finding["do"]
+        healed = deployment.sturdis("doctor", "--heal", "--yes", "--json")
         assert healed.returncode == 0, healed.stderr
         assert json.loads(healed.stdout)["seconds"] <= LONGEST_SECONDS
 
-        assert redis(found, "set", "later", "value") == "OK"
-        assert "persistence.write" not in doctor(found).ids
-        os.kill(server(found), signal.SIGKILL)
-        restarted(found, 1)
-        cluster.wait_ready(found.namespace, POD)
+        assert redis(deployment, "set", "later", "value") == "OK"
+        assert "persistence.write" not in doctor(deployment).ids
+        os.kill(server(deployment), signal.SIGKILL)
+        restarted(deployment, 1)
+        cluster.wait_ready(deployment.namespace, POD)
         for key in ("kept", "acknowledged", "later"):
-            assert redis(found, "get", key) == "value"
+            assert redis(deployment, "get", key) == "value"

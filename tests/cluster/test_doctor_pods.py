@@ -23,8 +23,8 @@ def waits(deployed: Deployed, *reasons: str) -> None:
     """Return when the server's container waits for one of these reasons."""
     deployed.kubectl("wait", f"pod/{POD}", "--for=create", "--timeout=60s")
     for reason in reasons:
-        told = f"--for=jsonpath={WAITING}={reason}"
-        deployed.kubectl("wait", f"pod/{POD}", told, "--timeout=120s")
+        condition = f"--for=jsonpath={WAITING}={reason}"
+        deployed.kubectl("wait", f"pod/{POD}", condition, "--timeout=120s")
 
 
 def test_unprovisioned_claim_names_its_class(cluster, tmp_path):
@@ -38,97 +38,106 @@ def test_unprovisioned_claim_names_its_class(cluster, tmp_path):
         }
     )
     try:
-        with deployments.deployed(cluster, tmp_path, ready=False) as found:
-            found.kubectl("delete", "statefulset", "redis")
-            found.kubectl("delete", "pvc", "--all", "--wait=false")
-            found.kubectl("wait", "pvc", "--all", "--for=delete", "--timeout=60s")
-            text = found.file.read_text().replace("{size: 1Gi}", f"{{size: 1Gi, class: {name}}}")
-            found.file.write_text(text)
-            found.apply()
-            found.kubectl("wait", f"pvc/data-{POD}", "--for=create", "--timeout=60s")
-            told = doctor(found).find("claim.pending")
+        with deployments.deployed(cluster, tmp_path, ready=False) as deployment:
+            deployment.kubectl("delete", "statefulset", "redis")
+            deployment.kubectl("delete", "pvc", "--all", "--wait=false")
+            deployment.kubectl("wait", "pvc", "--all", "--for=delete", "--timeout=60s")
+            text = deployment.file.read_text().replace(
+                "{size: 1Gi}", f"{{size: 1Gi, class: {name}}}"
+            )
+            deployment.file.write_text(text)
+            deployment.apply()
+            deployment.kubectl("wait", f"pvc/data-{POD}", "--for=create", "--timeout=60s")
+            finding = doctor(deployment).find("claim.pending")
     finally:
         cluster.kubectl("delete", "storageclass", name)
-    assert told["severity"] == "critical"
-    assert name in told["seen"] + told["do"]
+    assert finding["severity"] == "critical"
+    assert name in finding["seen"] + finding["do"]
 
 
 def test_quotes_image_pull_error(cluster, tmp_path):
     engine = 'engine: {image: "redis:8.0.99"}\n'
-    with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as found:
-        waits(found, "ErrImagePull")
-        answer = doctor(found)
-        assert "redis:8.0.99" in answer.find("pod.image")["what"]
-        assert answer.findings[0]["id"] == "pod.image"
+    with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as deployment:
+        waits(deployment, "ErrImagePull")
+        report = doctor(deployment)
+        assert "redis:8.0.99" in report.find("pod.image")["what"]
+        assert report.findings[0]["id"] == "pod.image"
 
 
 @pytest.mark.thorough
 def test_damaged_file_quotes_the_start_script(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as found:
+    with deployments.deployed(cluster, tmp_path) as deployment:
         for number in range(50):
-            redis(found, "set", f"key:{number}", "x" * 100)
-        found.kubectl("exec", POD, "-c", "redis", "--", "sh", "-c", DAMAGE)
-        found.kubectl("delete", "pod", POD, "--grace-period=0", "--force")
-        waits(found, "CrashLoopBackOff")
-        told = doctor(found).find("pod.crash")
-        assert "appendonly.aof.1.incr.aof is whole up to byte" in told["seen"]
-        assert "exited with code 11" in told["what"]
-        assert told["do"]
+            redis(deployment, "set", f"key:{number}", "x" * 100)
+        deployment.kubectl("exec", POD, "-c", "redis", "--", "sh", "-c", DAMAGE)
+        deployment.kubectl("delete", "pod", POD, "--grace-period=0", "--force")
+        waits(deployment, "CrashLoopBackOff")
+        finding = doctor(deployment).find("pod.crash")
+        assert "appendonly.aof.1.incr.aof is whole up to byte" in finding["seen"]
+        assert "exited with code 11" in finding["what"]
+        assert finding["do"]
 
 
 @pytest.mark.usefixtures("machine")
 def test_reports_unreadable_files(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as found:
-        redis(found, "set", "key", "value")
-        for path in (volume(found) / "appendonlydir", *(volume(found) / "appendonlydir").iterdir()):
+    with deployments.deployed(cluster, tmp_path) as deployment:
+        redis(deployment, "set", "key", "value")
+        for path in (
+            volume(deployment) / "appendonlydir",
+            *(volume(deployment) / "appendonlydir").iterdir(),
+        ):
             os.chown(path, 0, 0)
             path.chmod(0o700)
-        os.kill(server(found), signal.SIGKILL)  # a new pod would get the files back through fsGroup
-        waits(found, "CrashLoopBackOff")
-        told = doctor(found).find("pod.crash")
-        assert "ermission denied" in told["seen"] or "cannot be" in told["seen"], told
+        os.kill(
+            server(deployment), signal.SIGKILL
+        )  # a new pod would get the files back through fsGroup
+        waits(deployment, "CrashLoopBackOff")
+        finding = doctor(deployment).find("pod.crash")
+        assert "ermission denied" in finding["seen"] or "cannot be" in finding["seen"], finding
 
 
 @pytest.mark.usefixtures("machine")
 @pytest.mark.thorough
 def test_reports_liveness_kill_after_recovery(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as found:
-        patched(found, ("livenessProbe/failureThreshold", 1))
-        os.kill(server(found), signal.SIGSTOP)
-        restarted(found, 1)
-        cluster.wait_ready(found.namespace, POD)
-        told = doctor(found).find("probe.liveness")
-        assert told["severity"] == "serious"
-        assert "killed 1 time in the last hour" in told["seen"]
+    with deployments.deployed(cluster, tmp_path) as deployment:
+        patched(deployment, ("livenessProbe/failureThreshold", 1))
+        os.kill(server(deployment), signal.SIGSTOP)
+        restarted(deployment, 1)
+        cluster.wait_ready(deployment.namespace, POD)
+        finding = doctor(deployment).find("probe.liveness")
+        assert finding["severity"] == "serious"
+        assert "killed 1 time in the last hour" in finding["seen"]
 
 
 @pytest.mark.thorough
 def test_reports_exceeded_startup_timeout(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as found:
-        redis(found, "eval", "for i = 1, 1000 do redis.call('set', i, i) end", "0")
-        redis(found, "bgrewriteaof")
-        config = found.get("configmap", "redis-config")["data"]["redis.conf"]
+    with deployments.deployed(cluster, tmp_path) as deployment:
+        redis(deployment, "eval", "for i = 1, 1000 do redis.call('set', i, i) end", "0")
+        redis(deployment, "bgrewriteaof")
+        config = deployment.get("configmap", "redis-config")["data"]["redis.conf"]
         slow = {"data": {"redis.conf": f"{config}\nkey-load-delay 100000\n"}}  # 0.1 s for each key
-        found.kubectl("patch", "configmap", "redis-config", "--type=merge", "-p", json.dumps(slow))
-        patched(found, ("startupProbe/failureThreshold", 3), ready=False)
-        restarted(found, 1)
-        answer = doctor(found)
-        told = answer.find("probe.startup")
-        assert told["severity"] == "critical"
-        assert "max(60s, 8 x maxmemory" in told["seen"]
-        assert "pod.crash" not in answer.ids
+        deployment.kubectl(
+            "patch", "configmap", "redis-config", "--type=merge", "-p", json.dumps(slow)
+        )
+        patched(deployment, ("startupProbe/failureThreshold", 3), ready=False)
+        restarted(deployment, 1)
+        report = doctor(deployment)
+        finding = report.find("probe.startup")
+        assert finding["severity"] == "critical"
+        assert "max(60s, 8 x maxmemory" in finding["seen"]
+        assert "pod.crash" not in report.ids
 
 
 def test_pod_that_fits_no_node_names_the_resource(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as found:
+    with deployments.deployed(cluster, tmp_path) as deployment:
         patched(
-            found, ("resources/limits/memory", "900Gi"), ("resources/requests/memory", "900Gi"),
+            deployment, ("resources/limits/memory", "900Gi"), ("resources/requests/memory", "900Gi"),
             ready=False,
         )  # fmt: skip
         unscheduled = "{.status.conditions[?(@.type=='PodScheduled')].reason}=Unschedulable"
-        found.kubectl("wait", f"pod/{POD}", f"--for=jsonpath={unscheduled}", "--timeout=60s")
-        told = doctor(found).find("pod.unscheduled")
-        assert "Insufficient memory" in told["seen"]
+        deployment.kubectl("wait", f"pod/{POD}", f"--for=jsonpath={unscheduled}", "--timeout=60s")
+        finding = doctor(deployment).find("pod.unscheduled")
+        assert "Insufficient memory" in finding["seen"]
 
 
 def patched(deployed: Deployed, *changes: tuple[str, object], ready: bool = True) -> None:

@@ -47,69 +47,71 @@ def environments(
     """Give a deployment for each environment, when all of them are well."""
     folder = tmp_path_factory.mktemp("gitops")
     with contextlib.ExitStack() as stack:
-        found = {
-            one: stack.enter_context(kept(cluster, folder, one, name))
-            for one, name in NAMES.items()
+        by_environment = {
+            environment: stack.enter_context(kept(cluster, folder, environment, name))
+            for environment, name in NAMES.items()
         }
-        for one in found.values():
-            one.application.settled(one.repository.git("rev-parse", "HEAD"))
-        yield found
+        for deployment in by_environment.values():
+            deployment.application.settled(deployment.repository.git("rev-parse", "HEAD"))
+        yield by_environment
 
 
 @pytest.fixture
 def base(environments: dict[str, Kept]) -> Kept:
     """Give that of the base, which the tests below change; each begins with the spec as it was."""
-    found = environments["base"]
-    if found.repository.spec.read_text() != found.text():
-        found.change()
-    return found
+    deployment = environments["base"]
+    if deployment.repository.spec.read_text() != deployment.text():
+        deployment.change()
+    return deployment
 
 
 @pytest.mark.parametrize("environment", SIZES)
 @pytest.mark.thorough
 def test_each_environment_gets_its_volume_size(environment, environments):
-    one = environments[environment]
-    claim = one.get("persistentvolumeclaim", f"data-{one.pod}")
+    deployment = environments[environment]
+    claim = deployment.get("persistentvolumeclaim", f"data-{deployment.pod}")
     assert claim["spec"]["resources"]["requests"]["storage"] == SIZES[environment]
-    assert one.redis("ping") == "PONG"
+    assert deployment.redis("ping") == "PONG"
 
 
 @pytest.mark.thorough
 def test_nothing_drifts_over_a_minute_of_comparisons(environments):
-    for one in environments.values():  # a test that runs alone may just have removed their kinds
-        one.application.settled(one.repository.git("rev-parse", "HEAD"))
-    watched = {name: one.application.statuses() for name, one in environments.items()}
+    for (
+        deployment
+    ) in environments.values():  # a test that runs alone may just have removed their kinds
+        deployment.application.settled(deployment.repository.git("rev-parse", "HEAD"))
+    watched = {name: deployment.application.statuses() for name, deployment in environments.items()}
     for statuses in watched.values():
         next(statuses)  # begins to watch: the same minute serves for all
     for name, statuses in watched.items():
         seen = gitops.compared(statuses, COMPARISONS)
-        assert {gitops.state(one) for one in seen} == {("Synced", "Healthy")}, name
+        assert {gitops.state(status) for status in seen} == {("Synced", "Healthy")}, name
         # Self-healing that runs in a loop would be Synced most of the time, too.
-        assert len({one["operationState"]["finishedAt"] for one in seen}) == 1, name
+        assert len({status["operationState"]["finishedAt"] for status in seen}) == 1, name
 
 
 @pytest.mark.thorough
 def test_optional_features_cause_no_drift(controllers, cluster, tmp_path):
-    with kept(cluster, tmp_path, "base", "redis-everything", EVERYTHING) as one:
-        one.application.until(lambda status: gitops.last_synced(status) != "")
-        one.application.until(lambda status: gitops.state(status)[0] == "Synced")
-        seen = gitops.compared(one.application.statuses(), 2)
+    with kept(cluster, tmp_path, "base", "redis-everything", EVERYTHING) as deployment:
+        deployment.application.until(lambda status: gitops.last_synced(status) != "")
+        deployment.application.until(lambda status: gitops.state(status)[0] == "Synced")
+        seen = gitops.compared(deployment.application.statuses(), 2)
         # It has no Secret and does not start; what it is made of is as in Git.
-        assert {gitops.state(one)[0] for one in seen} == {"Synced"}
+        assert {gitops.state(status)[0] for status in seen} == {"Synced"}
 
 
 @pytest.mark.parametrize("environment", SIZES)
 def test_argo_cd_deployment_passes_verify(environment, environments):
-    one = environments[environment]
-    report = one.deployed.verify(*one.chosen)
+    deployment = environments[environment]
+    report = deployment.deployed.verify(*deployment.chosen)
     assert report.not_passed == {"access": "warn"}, "\n".join(map(report.seen, report.not_passed))
     if environment == "prod":
-        assert one.deployed.verify().not_passed == {"access": "warn"}
+        assert deployment.deployed.verify().not_passed == {"access": "warn"}
 
 
 def test_apply_refuses_argo_cd_deployment(base):
-    refused = base.deployed.sturdis("apply", "--yes", "--json")
-    error = json.loads(refused.stdout)["error"]
+    result = base.deployed.sturdis("apply", "--yes", "--json")
+    error = json.loads(result.stdout)["error"]
     assert error["code"] == "cluster.gitops"
     assert "Application redis" in error["what"] + error["why"]
 

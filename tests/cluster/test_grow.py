@@ -28,10 +28,10 @@ NOTHING_TO_EXPAND = "Nothing to expand: the size of PVC data-redis-0 is already 
 def growing(cluster, tmp_path) -> Iterator[Growing]:
     """Give a deployment of 1Gi that serves."""
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}", create=False) as name:
-        found = Growing(cluster, name, tmp_path)
-        found.sized("1Gi")
-        found.apply()
-        yield found
+        runner = Growing(cluster, name, tmp_path)
+        runner.sized("1Gi")
+        runner.apply()
+        yield runner
 
 
 def test_volume_grows_under_load_without_a_restart(growing, capsys):
@@ -40,15 +40,15 @@ def test_volume_grows_under_load_without_a_restart(growing, capsys):
         writer.writes(50)
         growing.sized("2Gi")
         assert "sturdis grow" in growing.refused()["do"]
-        shown = growing.try_grow("--dry-run")
-        assert "grow persistentvolumeclaim/data-redis-0 1Gi → 2Gi" in plan_rows(shown.stdout)
+        dry_run = growing.try_grow("--dry-run")
+        assert "grow persistentvolumeclaim/data-redis-0 1Gi → 2Gi" in plan_rows(dry_run.stdout)
         assert growing.sizes() == ("1Gi", "1Gi", "1Gi")
-        told = growing.grow()
+        report = growing.grow()
         growing.settle()
         writer.writes(50)
     with capsys.disabled():
-        print(f"\ngrown in {told['seconds']}s, {writer.last} writes acknowledged")  # noqa: T201
-    assert told["podRanOn"]
+        print(f"\ngrown in {report['seconds']}s, {writer.last} writes acknowledged")  # noqa: T201
+    assert report["podRanOn"]
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
     assert (growing.pod(), growing.run_id()) == (pod, run_id)
     assert int(growing.redis("get", "written")) >= writer.last
@@ -59,29 +59,30 @@ def test_volume_grows_under_load_without_a_restart(growing, capsys):
 def test_grow_and_apply_leave_a_grown_volume_alone(growing):
     growing.sized("2Gi")
     growing.grow()
-    made = growing.stateful_set()["metadata"]["uid"]
-    again = growing.try_grow()
-    assert (again.returncode, again.stdout.strip()) == (0, NOTHING_TO_EXPAND)
+    original_uid = growing.stateful_set()["metadata"]["uid"]
+    rerun = growing.try_grow()
+    assert (rerun.returncode, rerun.stdout.strip()) == (0, NOTHING_TO_EXPAND)
     assert changed(growing.apply()) == {}
-    assert growing.stateful_set()["metadata"]["uid"] == made
+    assert growing.stateful_set()["metadata"]["uid"] == original_uid
 
 
 def test_changes_nothing_without_confirmation(growing):
     growing.sized("2Gi")
-    done = growing.try_grow()
-    assert done.returncode == 2
-    assert "error[usage.not_agreed]" in done.stderr
+    result = growing.try_grow()
+    assert result.returncode == 2
+    assert "error[usage.not_agreed]" in result.stderr
     assert growing.sizes() == ("1Gi", "1Gi", "1Gi")
 
 
 def test_other_spec_changes_wait_for_apply(growing):
     pod = growing.pod()
     growing.sized("2Gi", memory={"limit": "192Mi"})
-    told = growing.grow()
+    report = growing.grow()
     growing.settle()
     assert growing.pod() == pod
     assert any(
-        "apply the other changes afterwards:\n  sturdis apply" in one for one in told["warnings"]
+        "apply the other changes afterwards:\n  sturdis apply" in warning
+        for warning in report["warnings"]
     )
     assert changed(growing.apply())["statefulset/redis"] == "change"
     assert growing.pod() != pod
@@ -155,9 +156,9 @@ def cut_off(growing: Growing, behind: str) -> None:
     """Grow, and end behind one write."""
     spec = growing.read()
     with Cluster(growing.cluster.context) as cluster:
-        place = Cut(Deployment(cluster, spec), behind)
+        deployment = Cut(Deployment(cluster, spec), behind)
         with pytest.raises(CutOffError):
-            run.grow_deployment(spec, place, agree=lambda _growth: True, seconds=60.0)
+            run.grow_deployment(spec, deployment, agree=lambda _growth: True, seconds=60.0)
 
 
 @pytest.mark.parametrize(
@@ -174,9 +175,9 @@ def test_interrupted_run_resumes_without_a_restart(growing, behind, rest):
     pod, run_id = growing.pod(), growing.run_id()
     growing.sized("2Gi", memory={"limit": "192Mi"})  # for which apply would restart it
     cut_off(growing, behind)
-    told = growing.grow()
+    report = growing.grow()
     growing.settle()
-    assert rest is None or [one["action"] for one in told["steps"]] == rest
+    assert rest is None or [step["action"] for step in report["steps"]] == rest
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
     assert (growing.pod(), growing.run_id()) == (pod, run_id)
 
@@ -195,23 +196,25 @@ def test_argo_cd_objects_are_untouched_and_the_commit_is_described(growing):
     kept_by_argo_cd(growing)
     pod, before = growing.pod(), growing.stateful_set()["metadata"]
     growing.sized("2Gi")
-    done = growing.try_grow("--yes")
-    assert done.returncode == 0, done.stderr
+    result = growing.try_grow("--yes")
+    assert result.returncode == 0, result.stderr
     assert growing.sizes() == ("2Gi", "2Gi", "1Gi")
     after = growing.stateful_set()["metadata"]
     same = ("uid", "generation", "annotations")
     assert [after[key] for key in same] == [before[key] for key in same]
-    assert "apps/infrastructure/redis/base/statefulset.yaml" in done.stderr
-    (orphaning,) = (line for line in done.stderr.splitlines() if "--cascade=orphan" in line)
+    assert "apps/infrastructure/redis/base/statefulset.yaml" in result.stderr
+    (orphaning,) = (line for line in result.stderr.splitlines() if "--cascade=orphan" in line)
     # What is told, done as a person and Argo CD would: the set deleted, the commit synced.
     growing.cluster.kubectl(*orphaning.split()[1:])
     (rendered,) = (
-        one for one in objects.deployment(growing.read()).values() if one["kind"] == "StatefulSet"
+        manifest
+        for manifest in objects.deployment(growing.read()).values()
+        if manifest["kind"] == "StatefulSet"
     )
     sync = ("--server-side", "--field-manager=argocd-controller", "-f", "-")
     growing.cluster.kubectl("apply", *sync, given=json.dumps(rendered))
     growing.settle()
     assert growing.pod() == pod
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
-    again = growing.try_grow()
-    assert again.stdout.strip() == NOTHING_TO_EXPAND
+    rerun = growing.try_grow()
+    assert rerun.stdout.strip() == NOTHING_TO_EXPAND

@@ -17,9 +17,9 @@ NAME = "redis-grow"
 @pytest.fixture
 def deployed(cluster: Cluster, tmp_path: Path) -> Iterator[Kept]:
     """Give a deployment of the base, by Argo CD."""
-    with argocd.running(), kept(cluster, tmp_path, "base", NAME) as found:
-        found.application.settled(found.repository.git("rev-parse", "HEAD"))
-        yield found
+    with argocd.running(), kept(cluster, tmp_path, "base", NAME) as deployment:
+        deployment.application.settled(deployment.repository.git("rev-parse", "HEAD"))
+        yield deployment
 
 
 def fails_at_the_set(status: Status) -> bool:
@@ -30,26 +30,26 @@ def fails_at_the_set(status: Status) -> bool:
 def test_argo_cd_recreates_the_statefulset_after_the_claim_grows(deployed):
     deployed.write("kept")
     pod = deployed.get("pod", deployed.pod)["metadata"]["uid"]
-    made = deployed.get("statefulset", deployed.name)["metadata"]["uid"]
+    original_uid = deployed.get("statefulset", deployed.name)["metadata"]["uid"]
     deployed.repository.spec.write_text(deployed.text("storage: {size: 12Gi}\n"))
-    told = deployed.deployed.sturdis("grow", "--yes")
-    assert told.returncode == 0, told.stderr
-    assert f"apps/infrastructure/{NAME}/base/statefulset.yaml" in told.stderr
+    result = deployed.deployed.sturdis("grow", "--yes")
+    assert result.returncode == 0, result.stderr
+    assert f"apps/infrastructure/{NAME}/base/statefulset.yaml" in result.stderr
     claim = deployed.get("persistentvolumeclaim", f"data-{deployed.pod}")
     assert claim["status"]["capacity"]["storage"] == "12Gi"
     commit = deployed.repository.commit(deployed.text("storage: {size: 12Gi}\n"))
     deployed.application.refresh()
     deployed.application.until(fails_at_the_set)
-    assert deployed.get("statefulset", deployed.name)["metadata"]["uid"] == made
-    (orphaning,) = (line for line in told.stderr.splitlines() if "--cascade=orphan" in line)
+    assert deployed.get("statefulset", deployed.name)["metadata"]["uid"] == original_uid
+    (orphaning,) = (line for line in result.stderr.splitlines() if "--cascade=orphan" in line)
     deployed.application.cluster.kubectl(*orphaning.split()[1:])
     deployed.application.settled(commit)
     stateful_set = deployed.get("statefulset", deployed.name)
-    assert stateful_set["metadata"]["uid"] != made
+    assert stateful_set["metadata"]["uid"] != original_uid
     (template,) = stateful_set["spec"]["volumeClaimTemplates"]
     assert template["spec"]["resources"]["requests"]["storage"] == "12Gi"
     assert deployed.get("pod", deployed.pod)["metadata"]["uid"] == pod
     assert deployed.redis("get", "kept") == "value"
-    again = deployed.deployed.sturdis("grow")
+    rerun = deployed.deployed.sturdis("grow")
     size = f"the size of PVC data-{deployed.pod} is already 12Gi"
-    assert again.stdout.strip() == f"Nothing to expand: {size}"
+    assert rerun.stdout.strip() == f"Nothing to expand: {size}"

@@ -14,13 +14,13 @@ from tests.cluster.machine.places import LIMITED
 @pytest.fixture
 def growing(cluster, namespace, tmp_path) -> Growing:
     """Give a namespace of its own with nothing in it yet."""
-    found = Growing(cluster, namespace, tmp_path)
-    found.sized("1Gi")
-    return found
+    runner = Growing(cluster, namespace, tmp_path)
+    runner.sized("1Gi")
+    return runner
 
 
 @pytest.fixture
-def stiff(growing) -> Iterator[str]:
+def fixed_size_class(growing) -> Iterator[str]:
     """Give a class whose volumes may not grow."""
     name = f"stiff-{uuid.uuid4().hex[:8]}"
     of = {"provisioner": "driver.longhorn.io", "volumeBindingMode": "Immediate"}
@@ -41,13 +41,13 @@ def test_reports_unknown_cluster(growing):
     assert error["code"] == "cluster.unknown_context"
 
 
-def test_reports_class_without_expansion(growing, stiff):
-    growing.sized("1Gi", storage_class=stiff)
+def test_reports_class_without_expansion(growing, fixed_size_class):
+    growing.sized("1Gi", storage_class=fixed_size_class)
     growing.apply()
-    growing.sized("2Gi", storage_class=stiff)
+    growing.sized("2Gi", storage_class=fixed_size_class)
     error = growing.not_grown()
     assert error["code"] == "cluster.not_grown"
-    assert stiff in error["what"]
+    assert fixed_size_class in error["what"]
     assert growing.sizes() == ("1Gi", "1Gi", "1Gi")
     patch = error["do"].partition("\n  kubectl ")[2].partition("\n")[0]
     name, given = patch.split(" -p ")
@@ -78,32 +78,32 @@ def test_names_missing_permission(growing):
     growing.sized("1Gi", monitoring=monitoring)
     growing.apply()
     growing.sized("2Gi", monitoring=monitoring)
-    look = ["get", "list", "watch"]
-    rights = dict.fromkeys(("configmaps", "services", "pods", "statefulsets"), look)
-    rights["persistentvolumeclaims"] = [*look, "patch"]
+    read_verbs = ["get", "list", "watch"]
+    rights = dict.fromkeys(("configmaps", "services", "pods", "statefulsets"), read_verbs)
+    rights["persistentvolumeclaims"] = [*read_verbs, "patch"]
     grant(growing.cluster, growing.namespace, LIMITED, rights)
     error = growing.not_grown(context=LIMITED)
     assert error["code"] == "cluster.forbidden"
     assert "do not have permission to delete statefulsets.apps" in error["what"]
     assert growing.sizes() == ("1Gi", "1Gi", "1Gi")
-    rights["statefulsets"] = [*look, "delete", "create", "patch"]
+    rights["statefulsets"] = [*read_verbs, "delete", "create", "patch"]
     grant(growing.cluster, growing.namespace, LIMITED, rights)
-    told = growing.grow(context=LIMITED)
-    assert told["podRanOn"]
-    assert any("StorageClass" in one for one in told["warnings"])
+    report = growing.grow(context=LIMITED)
+    assert report["podRanOn"]
+    assert any("StorageClass" in warning for warning in report["warnings"])
 
 
 @pytest.mark.thorough
-def test_stuck_resize_is_awaited_and_its_error_reported(growing, stiff):
+def test_stuck_resize_is_awaited_and_its_error_reported(growing, fixed_size_class):
     """The class lets volumes grow, and nobody is there to do it."""
-    growing.sized("1Gi", storage_class=stiff)
+    growing.sized("1Gi", storage_class=fixed_size_class)
     growing.apply()
     allow = json.dumps({"allowVolumeExpansion": True})
-    growing.cluster.kubectl("patch", "storageclass", stiff, "-p", allow)
+    growing.cluster.kubectl("patch", "storageclass", fixed_size_class, "-p", allow)
     claim = growing.get("pvc", "data-redis-0")["metadata"]
     note = "volume.kubernetes.io/storage-provisioner"
     growing.kubectl("annotate", "pvc", claim["name"], f"{note}=nobody", "--overwrite")
-    growing.sized("2Gi", storage_class=stiff)
+    growing.sized("2Gi", storage_class=fixed_size_class)
     error = growing.not_grown("--wait", "5")
     assert error["code"] == "cluster.not_grown"
     assert "the expansion of PVC data-redis-0 has not started" in error["why"]

@@ -35,8 +35,8 @@ def test_release_passes_verify_and_grows_as_advised(cluster, namespace, tmp_path
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
     def failures():
-        done = release.sturdis("verify", "--spec", str(spec), "--context", cluster.context)
-        return done.stdout + done.stderr if done.returncode else ""
+        result = release.sturdis("verify", "--spec", str(spec), "--context", cluster.context)
+        return result.stdout + result.stderr if result.returncode else ""
 
     installed = upgrade(
         f"engine.image={REDIS},memory.limit=128Mi,storage.size=1Gi,access.passwordSecret=auth,"

@@ -35,12 +35,12 @@ def parts(cluster: clusters.Cluster) -> dict[str, Any]:
 def asked(*files: Path, context: str | None = None) -> str:
     """Give what was answered to who goes by these files."""
     joined = os.pathsep.join(map(str, files))
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", ASK.format(context=context)],
         env={**os.environ, "KUBECONFIG": joined}, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert not done.stderr, done.stderr
-    return done.stdout.strip()
+    assert not result.stderr, result.stderr
+    return result.stdout.strip()
 
 
 def write(path: Path, content: dict[str, Any]) -> Path:
@@ -50,7 +50,9 @@ def write(path: Path, content: dict[str, Any]) -> Path:
 
 def test_merges_files_and_first_definition_wins(cluster, parts, tmp_path):
     contexts = {key: parts[key] for key in ("apiVersion", "kind", "contexts")}
-    wrong = {"name": one["name"], "user": {"token": "wrong"}} if (one := parts["users"][0]) else {}
+    wrong = (
+        {"name": entry["name"], "user": {"token": "wrong"}} if (entry := parts["users"][0]) else {}
+    )
     files = (
         write(tmp_path / "a", contexts | {"current-context": cluster.context}),
         write(tmp_path / "b", {"clusters": parts["clusters"], "users": parts["users"]}),
@@ -63,7 +65,7 @@ def test_merges_files_and_first_definition_wins(cluster, parts, tmp_path):
 
 @pytest.mark.parametrize("version", ["v1", "v1beta1"])
 def test_a_login_helper_is_run_for_a_token(cluster, parts, tmp_path, version):
-    (user,) = (one for one in parts["users"] if one["name"] != LIMITED)
+    (user,) = (entry for entry in parts["users"] if entry["name"] != LIMITED)
     token = user["user"].get("token")
     if token is None:
         pytest.skip("the context of this cluster has no token to hand on")
@@ -83,17 +85,17 @@ def test_a_login_helper_is_run_for_a_token(cluster, parts, tmp_path, version):
     user["user"] = {"exec": called}
     assert asked(write(tmp_path / "config", parts), context=cluster.context) == "there"
     user["user"]["exec"]["command"] = str(tmp_path / "not-there")
-    told = asked(write(tmp_path / "config", parts), context=cluster.context)
-    assert told.startswith("cluster.kubeconfig")
+    output = asked(write(tmp_path / "config", parts), context=cluster.context)
+    assert output.startswith("cluster.kubeconfig")
 
 
 @pytest.mark.parametrize("text", ["{", "[]", "clusters: 1", "contexts: [{}]", "\x00"])
 def test_reports_invalid_kubeconfig_without_its_contents(tmp_path, text):
     file = tmp_path / "config"
     file.write_text(f"users: [{{name: a, user: {{token: a-secret}}}}]\n{text}")
-    told = asked(file)
-    assert told.startswith(("cluster.kubeconfig", "cluster.none"))
-    assert "a-secret" not in told
+    output = asked(file)
+    assert output.startswith(("cluster.kubeconfig", "cluster.none"))
+    assert "a-secret" not in output
 
 
 def test_without_a_current_context_none_is_guessed(cluster, parts, tmp_path):
@@ -104,10 +106,12 @@ def test_without_a_current_context_none_is_guessed(cluster, parts, tmp_path):
 
 
 def test_an_impersonated_user_has_only_their_own_rights(cluster, parts, tmp_path):
-    (context,) = (one["context"] for one in parts["contexts"] if one["name"] == cluster.context)
-    (user,) = (one["user"] for one in parts["users"] if one["name"] == context["user"])
+    (context,) = (
+        entry["context"] for entry in parts["contexts"] if entry["name"] == cluster.context
+    )
+    (user,) = (entry["user"] for entry in parts["users"] if entry["name"] == context["user"])
     user["as"] = "sturdis-test-nobody"
-    told = asked(write(tmp_path / "config", parts), context=cluster.context)
-    assert told.startswith("cluster.forbidden")
+    output = asked(write(tmp_path / "config", parts), context=cluster.context)
+    assert output.startswith("cluster.forbidden")
     user["as-groups"] = ["system:masters"]
     assert asked(write(tmp_path / "config", parts), context=cluster.context) == "there"

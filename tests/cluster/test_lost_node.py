@@ -42,8 +42,8 @@ def moved_by_longhorn(deployed):
     (command,) = commands_in(check["do"])
     assert "whole cluster" in check["do"].partition(command)[0]
     try:
-        done = typed(command, deployed.file.parent)
-        assert done.returncode == 0, done.stderr
+        result = typed(command, deployed.file.parent)
+        assert result.returncode == 0, result.stderr
         yield
     finally:
         machines.reset_node_down_policy()
@@ -51,17 +51,19 @@ def moved_by_longhorn(deployed):
 
 @pytest.mark.thorough
 def test_plain_client_resumes_within_two_minutes_without_loss(
-    cluster, machine, namespace, tmp_path, tell
+    cluster, machine, namespace, tmp_path, report_metrics
 ):
     deployed = deploy(cluster, namespace, tmp_path, **UNATTENDED)
     client = PlainClient(cluster, namespace)
     client.start(nodeSelector=STEADY)
     with moved_by_longhorn(deployed):
-        node, began = node_of(deployed), time.time()
+        node, started_at = node_of(deployed), time.time()
         machine.crash(node)
         client.wait_flowing(time.time(), seconds=2 * GOAL_SECONDS)
-    gap, missing = client.longest_gap(began), client.lost(POD)
-    tell(f"one server, its node crashes, nobody acts: gap {gap:.0f}s, {len(missing)} jobs lost")
+    gap, missing = client.longest_gap(started_at), client.lost(POD)
+    report_metrics(
+        f"one server, its node crashes, nobody acts: gap {gap:.0f}s, {len(missing)} jobs lost"
+    )
     assert node_of(deployed) != node
     assert gap < GOAL_SECONDS
     assert not missing
@@ -69,7 +71,7 @@ def test_plain_client_resumes_within_two_minutes_without_loss(
 
 @pytest.mark.thorough
 def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
-    cluster, machine, namespace, tmp_path, tell
+    cluster, machine, namespace, tmp_path, report_metrics
 ):
     """A client beside the old server goes on adding jobs, which the new server never reads."""
     deployed = deploy(cluster, namespace, tmp_path, **UNATTENDED)
@@ -79,7 +81,7 @@ def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
     beside.start(nodeName=node, tolerations=[{"operator": "Exists"}])
     with moved_by_longhorn(deployed):
         assert deployed.verify("--read-only").verdict(CHECK) == "pass"
-        began = time.time()
+        started_at = time.time()
         machine.cut(node)
         outside.wait_flowing(time.time(), seconds=2 * GOAL_SECONDS)
         moved = time.time()
@@ -88,10 +90,10 @@ def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
         healed = time.time()
         beside.wait_flowing(healed + 60, seconds=2 * GOAL_SECONDS)
     added, missing = beside.events("added"), beside.lost(POD)
-    meanwhile = sum(began < at < healed for at in added.values())
-    tell(
-        f"one server, its node is cut off for {healed - began:.0f}s: a client elsewhere waited "
-        f"{outside.longest_gap(began):.0f}s and lost {len(outside.lost(POD))} jobs; one on that "
+    meanwhile = sum(started_at < timestamp < healed for timestamp in added.values())
+    report_metrics(
+        f"one server, its node is cut off for {healed - started_at:.0f}s: a client elsewhere waited "
+        f"{outside.longest_gap(started_at):.0f}s and lost {len(outside.lost(POD))} jobs; one on that "
         f"node added {meanwhile} meanwhile and lost {len(missing)}"
     )
     assert missing, "two servers acknowledged jobs"
@@ -100,10 +102,12 @@ def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
         "-n", namespace, "wait", f"pod/{POD}", "--for=condition=Ready", "--timeout=60s"
     )
     if started.returncode:
-        tell(f"at the next restart: {deployed.kubectl('logs', POD, '-c', 'redis', '--tail=6')}")
+        report_metrics(
+            f"at the next restart: {deployed.kubectl('logs', POD, '-c', 'redis', '--tail=6')}"
+        )
     else:
         gone = len(outside.lost(POD)), len(beside.lost(POD))
-        tell(f"after the next restart, they lack {gone[0]} and {gone[1]}")
+        report_metrics(f"after the next restart, they lack {gone[0]} and {gone[1]}")
 
 
 @pytest.mark.thorough
@@ -129,10 +133,12 @@ def uptime(deployed):
 
 @pytest.mark.thorough
 @pytest.mark.tier("s3")
-def test_the_archiver_leaves_a_lost_node(cluster, machine, bucket, namespace, tmp_path, *, tell):
+def test_the_archiver_leaves_a_lost_node(
+    cluster, machine, bucket, namespace, tmp_path, *, report_metrics
+):
     allow_all_nodes(cluster, namespace)
-    words = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
-    cluster.kubectl("-n", namespace, "create", "secret", "generic", "bucket", *words)
+    literals = [f"--from-literal={name}={value}" for name, value in bucket.environ().items()]
+    cluster.kubectl("-n", namespace, "create", "secret", "generic", "bucket", *literals)
     archive = {"store": f"s3://{BUCKET}/{namespace}", "secret": "bucket", "maxLoss": "10s"}
     keys = {"archive": archive, "tools": {"image": STURDIS}, "pod": {"nodeSelector": CRASHED}}
     deployed = deploy(cluster, namespace, tmp_path, **keys)
@@ -144,8 +150,10 @@ def test_the_archiver_leaves_a_lost_node(cluster, machine, bucket, namespace, tm
         return redis(deployed, "set", "job", "1") == "OK"
 
     wait_until(accepts_writes, "the archiver to follow", seconds=60, every=1)
-    began = time.time()
+    started_at = time.time()
     machine.crash(node)
     wait_until(lambda: not accepts_writes(), "maxLoss to apply", seconds=60, every=1)
     wait_until(accepts_writes, "another archiver", seconds=GOAL_SECONDS, every=1)
-    tell(f"maxLoss, the archiver's node crashes: writes resume after {time.time() - began:.0f}s")
+    report_metrics(
+        f"maxLoss, the archiver's node crashes: writes resume after {time.time() - started_at:.0f}s"
+    )

@@ -23,8 +23,10 @@ def test_the_nodes_are_ready(cluster):
     nodes = cluster.get("nodes")["items"]
     assert [node["metadata"]["name"] for node in nodes] == [node.name for node in NODES]
     for node in nodes:
-        told = {one["type"]: one["status"] for one in node["status"]["conditions"]}
-        assert told["Ready"] == "True"
+        conditions = {
+            condition["type"]: condition["status"] for condition in node["status"]["conditions"]
+        }
+        assert conditions["Ready"] == "True"
 
 
 def test_pods_reach_each_other_by_service_name(cluster, namespace):
@@ -48,8 +50,8 @@ def test_server_version_matches_the_image_tag(cluster, namespace, image, program
     cluster.wait_ready(namespace, "server")
     version = image.rpartition(":")[2]
     for name in (program, "redis-server"):
-        told = execute(cluster, namespace, "server", name, "--version")
-        assert f"v={version} " in told
+        output = execute(cluster, namespace, "server", name, "--version")
+        assert f"v={version} " in output
     # What the start script calls, beside the server's own programs.
     script = "redis-check-aof /none; for one in dd od sha256sum stat tail tr truncate; do"
     execute(cluster, namespace, "server", "sh", "-c", f"{script} command -v $one || exit 1; done")
@@ -86,8 +88,8 @@ def test_the_node_image_adds_a_job_with_bullmq(cluster, namespace):
 
 
 def test_exec_returns_status_and_logs_return_output(cluster, namespace):
-    says = pods.container("client", pods.CLIENT, "sh", "-c", "echo said; exec sleep infinity")
-    cluster.apply(pods.pod("client", says), namespace=namespace)
+    container = pods.container("client", pods.CLIENT, "sh", "-c", "echo said; exec sleep infinity")
+    cluster.apply(pods.pod("client", container), namespace=namespace)
     cluster.wait_ready(namespace, "client")
     ended = cluster.try_kubectl("exec", "-n", namespace, "client", "--", "sh", "-c", "exit 7")
     assert ended.returncode == 7
@@ -116,8 +118,8 @@ def test_a_claim_is_bound_and_grows_under_a_running_pod(cluster, namespace):
         pods.stateful_redis("redis", REDIS, "1Gi"), pods.service("redis", 6379), namespace=namespace
     )
     cluster.wait_ready(namespace, "redis-0")
-    wanted = {"spec": {"resources": {"requests": {"storage": "2Gi"}}}}
-    cluster.kubectl("patch", "pvc", "-n", namespace, "data-redis-0", "-p", json.dumps(wanted))
+    patch = {"spec": {"resources": {"requests": {"storage": "2Gi"}}}}
+    cluster.kubectl("patch", "pvc", "-n", namespace, "data-redis-0", "-p", json.dumps(patch))
     grown = "--for=jsonpath={.status.capacity.storage}=2Gi"
     cluster.kubectl("wait", "-n", namespace, "pvc/data-redis-0", grown, GONE)
     volume = cluster.get("pvc", "-n", namespace, "data-redis-0")["spec"]["volumeName"]
@@ -129,8 +131,8 @@ def test_a_claim_does_not_shrink(cluster, namespace):
     bound = "--for=jsonpath={.status.phase}=Bound"
     cluster.kubectl("wait", "-n", namespace, "pvc/data", bound, GONE)
     less = {"spec": {"resources": {"requests": {"storage": "1Gi"}}}}
-    tried = cluster.try_kubectl("patch", "pvc", "-n", namespace, "data", "-p", json.dumps(less))
-    assert tried.returncode != 0
+    result = cluster.try_kubectl("patch", "pvc", "-n", namespace, "data", "-p", json.dumps(less))
+    assert result.returncode != 0
 
 
 @pytest.mark.parametrize("policy", ["Delete", "Retain"])
@@ -162,8 +164,8 @@ def test_restricted_refuses_a_pod_of_root(cluster, namespace):
     cluster.kubectl("label", "namespace", namespace, enforce)
     rooted = pods.client()
     rooted["spec"]["securityContext"] = {"runAsUser": 0}
-    refused = cluster.try_kubectl("apply", "-n", namespace, "-f", "-", given=json.dumps(rooted))
-    assert 'violates PodSecurity "restricted' in refused.stderr
+    result = cluster.try_kubectl("apply", "-n", namespace, "-f", "-", given=json.dumps(rooted))
+    assert 'violates PodSecurity "restricted' in result.stderr
     cluster.apply(pods.client(), namespace=namespace)
 
 
@@ -183,13 +185,13 @@ def test_a_pod_over_its_memory_limit_is_killed(cluster, namespace):
 
 
 def test_limited_user_has_only_granted_permissions(cluster, namespace):
-    asked = ("get", "pods", "-n", namespace)
-    refused = cluster.try_kubectl(*asked, context=LIMITED)
-    assert 'User "limited" cannot list resource "pods"' in refused.stderr
+    args = ("get", "pods", "-n", namespace)
+    result = cluster.try_kubectl(*args, context=LIMITED)
+    assert 'User "limited" cannot list resource "pods"' in result.stderr
     role = ("--role=reader", f"--user={LIMITED}")
     cluster.kubectl("create", "role", "reader", "-n", namespace, "--verb=list", "--resource=pods")
     cluster.kubectl("create", "rolebinding", "reader", "-n", namespace, *role)
-    assert cluster.try_kubectl(*asked, context=LIMITED).returncode == 0
+    assert cluster.try_kubectl(*args, context=LIMITED).returncode == 0
 
 
 def test_cluster_spec_names_an_available_image():

@@ -59,5 +59,5 @@ def redis_with_a_key(cluster: Cluster, namespace: str) -> str:
     return node_of(cluster, namespace)
 
 
-def redis_cli(cluster: Cluster, namespace: str, *words: str) -> str:
-    return cluster.kubectl("exec", "-n", namespace, "redis-0", "--", "redis-cli", *words)
+def redis_cli(cluster: Cluster, namespace: str, *args: str) -> str:
+    return cluster.kubectl("exec", "-n", namespace, "redis-0", "--", "redis-cli", *args)

@@ -44,29 +44,29 @@ class Moving:
     old: Address
     options: tuple[str, ...] = field(default=())
 
-    def migrate(self, *words: str) -> dict[str, Any]:
+    def migrate(self, *args: str) -> dict[str, Any]:
         """Run the command, and give what it tells."""
-        done = self.run("--yes", "--json", *words)
-        assert done.returncode == 0, done.stdout + done.stderr
-        told: dict[str, Any] = json.loads(done.stdout)
-        return told
+        result = self.run("--yes", "--json", *args)
+        assert result.returncode == 0, result.stdout + result.stderr
+        report: dict[str, Any] = json.loads(result.stdout)
+        return report
 
-    def run(self, *words: str) -> subprocess.CompletedProcess[str]:
-        return self.applying.sturdis(*self._command(*words))
+    def run(self, *args: str) -> subprocess.CompletedProcess[str]:
+        return self.applying.sturdis(*self._command(*args))
 
-    def _command(self, *words: str) -> tuple[str, ...]:
+    def _command(self, *args: str) -> tuple[str, ...]:
         spec = str(self.applying.folder / "sturdis.yaml")
         where = ("--context", self.applying.cluster.context, "--spec", spec)
-        return ("migrate", "--from", f"{self.old}", *where, *self.options, *words)
+        return ("migrate", "--from", f"{self.old}", *where, *self.options, *args)
 
-    def struck(self, number: signal.Signals, file: Path) -> str:
+    def signal_during_cutover(self, number: signal.Signals, file: Path) -> str:
         """Send a signal to a run while the clients' Service leads nowhere; give what it tells."""
         name = self.old.host.partition(".")[0]
         command = (*STURDIS, *self._command("--forward", "--yes"))
         with (
             self.applying.cluster.api() as client,
-            file.open("w") as told,
-            subprocess.Popen(command, stderr=told) as process,
+            file.open("w") as stderr,
+            subprocess.Popen(command, stderr=stderr) as process,
         ):
 
             def leads_nowhere() -> bool:
@@ -82,9 +82,9 @@ class Moving:
     def under_load(self, folder: Path, language: str = "node") -> Iterator[Path]:
         """Load the old address; at the end every job is accounted for on our server."""
         log = folder / "log"
-        with self.pods(folder, language) as (api, made), self.accounted(log):
-            plan = loads.plan(self._from_pod(made, language), log, language, rate=25.0)
-            with PodLoad(api, made, plan) as load:
+        with self.pods(folder, language) as (api, load_pods), self.accounted(log):
+            plan = loads.plan(self._from_pod(load_pods, language), log, language, rate=25.0)
+            with PodLoad(api, load_pods, plan) as load:
                 loads.wait_for_events(log, Done, 50)
                 yield log
                 self.finish(load)
@@ -95,19 +95,19 @@ class Moving:
         request, spec = ClusterRequest(self.applying.cluster.context), self.applying.read()
         images = {language: f"cluster.test/bullmq-{language}:1" for language in languages}
         with (
-            api.connect(request, spec) as (cluster, wanted),
+            api.connect(request, spec) as (cluster, resolved_spec),
             Journal(folder / "undo") as journal,
-            LoadPods(cluster, wanted, images, journal, "test", away_from=None) as made,
+            LoadPods(cluster, resolved_spec, images, journal, "test", away_from=None) as load_pods,
         ):
-            yield cluster, made
+            yield cluster, load_pods
 
     @contextlib.contextmanager
     def server(self) -> Iterator[Address]:
         """Give the address of our server."""
         request = ClusterRequest(self.applying.cluster.context)
         with (
-            api.connect(request, self.applying.read()) as (cluster, wanted),
-            ClusterTarget(cluster, wanted, read_only=True) as server,
+            api.connect(request, self.applying.read()) as (cluster, resolved_spec),
+            ClusterTarget(cluster, resolved_spec, read_only=True) as server,
         ):
             yield server.address
 
@@ -126,16 +126,18 @@ class Moving:
         with self.server() as address:
             account = loads.account(address, log)
         # ioredis does not resend a transaction, such as a flow, whose connection closes.
-        assert account.fates == {Fate.PROCESSED: account.asked - account.unpromised.in_doubt}
+        assert account.outcome_counts == {
+            Fate.PROCESSED: account.asked - account.unpromised.in_doubt
+        }
         assert (account.duplicates, account.done_twice) == ({}, 0)
 
-    def _from_pod(self, made: LoadPods, language: str) -> Address:
+    def _from_pod(self, load_pods: LoadPods, language: str) -> Address:
         """Give the old address for a pod, which gets the authority's certificate."""
         if self.old.tls is None:
             return self.old
         text = Path(str(self.old.tls.ca)).read_text()
         write = "require('fs').writeFileSync(process.argv[1], process.argv[2])"
-        made.run(language, ("node", "-e", write, f"{LOGS}/ca.pem", text))
+        load_pods.run(language, ("node", "-e", write, f"{LOGS}/ca.pem", text))
         return replace(self.old, tls=Tls(f"{LOGS}/ca.pem"))
 
 
@@ -170,21 +172,21 @@ def hand_written(applying):
     return Moving(applying, Address(f"queue.{applying.namespace}.svc"))
 
 
-def test_clients_are_redirected_and_back(hand_written, tmp_path, tell):
+def test_clients_are_redirected_and_back(hand_written, tmp_path, report_metrics):
     applying = hand_written.applying
     with hand_written.under_load(tmp_path) as log:
-        for words in (("--forward",), ("--abort",), ("--forward",)):
-            told = hand_written.migrate(*words)
-            assert (told["done"], told["left_behind"]) == (True, 0)
+        for args in (("--forward",), ("--abort",), ("--forward",)):
+            report = hand_written.migrate(*args)
+            assert (report["done"], report["left_behind"]) == (True, 0)
             more(log)
-            if "--abort" in words:  # which leaves a copy there
+            if "--abort" in args:  # which leaves a copy there
                 assert applying.redis("replicaof", "no", "one") == "OK"
                 assert applying.redis("flushall") == "OK"
-    tell(f"migrate, hand-written set: no add for {longest_wait(log):.2f}s at the most")
+    report_metrics(f"migrate, hand-written set: no add for {longest_wait(log):.2f}s at the most")
     assert len(applying.get("services")["items"]) == 4
     assert hand_written.migrate("--confirm")["done"]
     assert "already points to the new server, pod/redis-0" in hand_written.run("--confirm").stderr
-    services = {one["metadata"]["name"] for one in applying.get("services")["items"]}
+    services = {service["metadata"]["name"] for service in applying.get("services")["items"]}
     assert services == {"queue", "redis", "redis-headless"}
 
 
@@ -195,33 +197,34 @@ def test_advice_to_empty_the_old_server_names_its_pod(hand_written):
     headless["spec"]["selector"] = {"app": "queue"}
     applying.cluster.apply(headless, namespace=applying.namespace)
     applying.kubectl("exec", "queue-0", "--", "redis-cli", "set", "kept", "1")
-    told = hand_written.migrate("--forward")
+    report = hand_written.migrate("--forward")
     assert any(
-        "queue-headless will keep pointing to the old server" in one for one in told["warnings"]
+        "queue-headless will keep pointing to the old server" in warning
+        for warning in report["warnings"]
     )
     applying.kubectl("delete", "pod", "queue-0")
     applying.cluster.wait_ready(applying.namespace, "queue-0")
     assert applying.redis("set", "written", "since") == "OK"
-    refused = hand_written.run("--abort", "--yes").stderr
-    assert "cannot roll back, because the old server is not empty" in refused
-    assert f"-n {applying.namespace} exec -it queue-0 -- redis-cli" in refused
-    assert "redis://queue" not in refused[refused.index("empty it by running") :]
+    stderr = hand_written.run("--abort", "--yes").stderr
+    assert "cannot roll back, because the old server is not empty" in stderr
+    assert f"-n {applying.namespace} exec -it queue-0 -- redis-cli" in stderr
+    assert "redis://queue" not in stderr[stderr.index("empty it by running") :]
 
 
 @pytest.mark.thorough
 def test_resumes_run_killed_during_cutover(hand_written, tmp_path):
     with hand_written.under_load(tmp_path) as log:
-        told = hand_written.struck(signal.SIGINT, tmp_path / "interrupted")
-        assert "To resume:" in told
+        stderr = hand_written.signal_during_cutover(signal.SIGINT, tmp_path / "interrupted")
+        assert "To resume:" in stderr
         more(log)  # where clients were
-        hand_written.struck(signal.SIGKILL, tmp_path / "killed")
+        hand_written.signal_during_cutover(signal.SIGKILL, tmp_path / "killed")
         assert hand_written.migrate("--forward")["done"]
         more(log)
 
 
 @pytest.mark.sentinels
 @pytest.mark.thorough
-def test_clients_are_redirected_to_a_sentinel_deployment(applying, tmp_path, tell):
+def test_clients_are_redirected_to_a_sentinel_deployment(applying, tmp_path, report_metrics):
     applying.cluster.apply(
         pods.service("queue", 6379),
         pods.stateful_redis("queue", REDIS, "1Gi"),
@@ -231,37 +234,37 @@ def test_clients_are_redirected_to_a_sentinel_deployment(applying, tmp_path, tel
     applying.apply()
     applying.cluster.wait_ready(applying.namespace, "queue-0")
     password = base64.b64decode(applying.get("secret", "redis-passwords")["data"]["password"])
-    given = tmp_path / "password"
-    given.write_bytes(password)
-    given.chmod(0o600)
+    password_file = tmp_path / "password"
+    password_file.write_bytes(password)
+    password_file.chmod(0o600)
     setting = ("config", "set", "requirepass", password.decode())
     applying.kubectl("exec", "queue-0", "--", "redis-cli", *setting)
     old = Address(f"queue.{applying.namespace}.svc", password=password.decode())
-    moving = Moving(applying, old, ("--password-file", str(given)))
+    moving = Moving(applying, old, ("--password-file", str(password_file)))
     with moving.under_load(tmp_path) as log:
-        told = moving.migrate("--forward")
+        report = moving.migrate("--forward")
         more(log)
-    assert (told["copies"], told["replicas"], told["left_behind"]) == (False, 2, 0)
+    assert (report["copies"], report["replicas"], report["left_behind"]) == (False, 2, 0)
     assert moving.migrate("--confirm")["done"]
-    tell(f"migrate, to three servers: no add for {longest_wait(log):.2f}s")
+    report_metrics(f"migrate, to three servers: no add for {longest_wait(log):.2f}s")
 
 
 @pytest.mark.thorough
-def test_the_default_of_valkey_helm_is_taken_over(applying, tmp_path, tell):
+def test_the_default_of_valkey_helm_is_taken_over(applying, tmp_path, report_metrics):
     applying.cluster.apply(*charts.valkey_helm(), namespace=applying.namespace)
     applying.spec(engine={"kind": "valkey", "image": charts.VALKEY})
     applying.apply()
     applying.kubectl("rollout", "status", "deployment/queue-valkey", "--timeout=90s")
     moving = Moving(applying, Address(f"queue-valkey.{applying.namespace}.svc"))
     with moving.under_load(tmp_path, "python") as log:
-        told = moving.migrate("--forward")
+        report = moving.migrate("--forward")
         more(log)
-    assert any("Helm release queue" in one for one in told["warnings"])
-    tell(f"migrate, valkey-helm: no add for {longest_wait(log):.2f}s")
+    assert any("Helm release queue" in warning for warning in report["warnings"])
+    report_metrics(f"migrate, valkey-helm: no add for {longest_wait(log):.2f}s")
 
 
 @pytest.mark.thorough
-def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, tell):
+def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, report_metrics):
     authority = Authority(tmp_path / "authority")
     host = f"queue-redis-master.{applying.namespace}.svc"
     cert, key = authority.certificate("server", host)
@@ -275,13 +278,13 @@ def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, 
     applying.cluster.wait_ready(
         applying.namespace, "queue-redis-master-0", "queue-redis-replicas-0"
     )
-    given = tmp_path / "password"
-    given.write_text("secret of old")
-    given.chmod(0o600)
+    password_file = tmp_path / "password"
+    password_file.write_text("secret of old")
+    password_file.chmod(0o600)
     moving = Moving(
         applying,
         Address(host, password="secret of old", tls=Tls(authority.ca)),
-        ("--password-file", str(given), "--tls-ca", authority.ca),
+        ("--password-file", str(password_file), "--tls-ca", authority.ca),
     )
     assert "would reject the credentials" in moving.run("--forward", "--yes").stderr
     patch = json.dumps({"stringData": {"previous-password": "secret of old"}})
@@ -292,7 +295,7 @@ def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, 
     with moving.under_load(tmp_path) as log:
         moving.migrate("--forward")
         more(log)
-    tell(f"migrate, bitnami with TLS: no add for {longest_wait(log):.2f}s")
+    report_metrics(f"migrate, bitnami with TLS: no add for {longest_wait(log):.2f}s")
 
 
 @pytest.mark.thorough
@@ -311,13 +314,13 @@ def test_copies_default_redis_ha_once_clients_stop(applying, tmp_path):
     log, new = tmp_path / "log", Address(f"redis.{applying.namespace}.svc")
     assert "add --copy" in moving.run("--yes").stderr
     with (
-        moving.pods(tmp_path, "node", "python") as (cluster, made),
+        moving.pods(tmp_path, "node", "python") as (cluster, load_pods),
         moving.accounted(log),
         ThreadPoolExecutor() as background,
     ):
         # Python's workers, when they are closed, can leave jobs active that then run twice.
         plan = loads.plan(moving.old, log, "node", sentinels=sentinels, rate=20.0)
-        with PodLoad(cluster, made, plan) as load:
+        with PodLoad(cluster, load_pods, plan) as load:
             loads.wait_for_events(log, Done, 50)
             move = background.submit(moving.migrate, "--copy")
             noted = "sturdis:migrate"
@@ -328,6 +331,6 @@ def test_copies_default_redis_ha_once_clients_stop(applying, tmp_path):
             load.wait_until_added(120)
             load.end()
         assert move.result()["done"]
-        with PodLoad(cluster, made, loads.plan(new, log, "python")) as load:
+        with PodLoad(cluster, load_pods, loads.plan(new, log, "python")) as load:
             more(log)
             moving.finish(load)

@@ -42,16 +42,16 @@ def deployed(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iter
     """Give a deployment that is used: a queue with a job, an error, a key that expires."""
     lines = f"monitoring: {{queues: [{QUEUE}]}}\n"
     folder = tmp_path_factory.mktemp("monitored")
-    with deployments.deployed(cluster, folder, lines=lines) as found:
+    with deployments.deployed(cluster, folder, lines=lines) as deployment:
         worker = pods.container("node", images.NODE, "sleep", "infinity")
-        cluster.apply(pods.pod("node", worker), namespace=found.namespace)
-        cluster.wait_ready(found.namespace, "node")
+        cluster.apply(pods.pod("node", worker), namespace=deployment.namespace)
+        cluster.wait_ready(deployment.namespace, "node")
         script = f"(async () => {{ {ADD_A_JOB} }})()"
-        found.kubectl("exec", "node", "--", "node", "-e", script, QUEUE)
+        deployment.kubectl("exec", "node", "--", "node", "-e", script, QUEUE)
         redis = ("exec", POD, "-c", "redis", "--", "redis-cli")
-        found.kubectl(*redis, "set", "expires", "value", "ex", "3600")
-        found.kubectl(*redis, "no-such-command")
-        yield found
+        deployment.kubectl(*redis, "set", "expires", "value", "ex", "3600")
+        deployment.kubectl(*redis, "no-such-command")
+        yield deployment
 
 
 @pytest.fixture(scope="module")
@@ -60,12 +60,12 @@ def server(deployed: Deployed, tmp_path_factory: pytest.TempPathFactory) -> Iter
     folder = tmp_path_factory.mktemp("prometheus")
     monitoring.start()
     try:
-        with prometheus.running(deployed.cluster, deployed.namespace, folder, WAITS) as found:
+        with prometheus.running(deployed.cluster, deployed.namespace, folder, WAITS) as instance:
             processes.wait(
-                "the first scrape", lambda: bool(found.query("redis_up == 1")),
+                "the first scrape", lambda: bool(instance.query("redis_up == 1")),
                 seconds=SCRAPES_SECONDS,
             )  # fmt: skip
-            yield found
+            yield instance
     finally:
         monitoring.stop()
 
@@ -87,9 +87,11 @@ def test_the_pod_is_scraped_every_30_s_under_the_deployments_name(deployed, serv
     assert up["metric"]["instance"] == POD
     assert up["value"][1] == "1"
     ours = [
-        one for one in server.ask("targets")["activeTargets"] if one["labels"]["job"] == "redis"
+        target
+        for target in server.ask("targets")["activeTargets"]
+        if target["labels"]["job"] == "redis"
     ]
-    assert [(one["health"], one["scrapeInterval"]) for one in ours] == [("up", "30s")]
+    assert [(target["health"], target["scrapeInterval"]) for target in ours] == [("up", "30s")]
 
 
 def test_healthy_deployment_fires_no_alert(server):
@@ -101,7 +103,7 @@ def test_healthy_deployment_fires_no_alert(server):
 
 def test_the_jobs_that_wait_are_counted_by_queue(deployed, server):
     counted = server.query(f'redis_script_values{{namespace="{deployed.namespace}"}}')
-    values = {one["metric"]["key"]: one["value"][1] for one in counted}
+    values = {sample["metric"]["key"]: sample["value"][1] for sample in counted}
     every = {f"{kind} bull:{QUEUE}": "1" for kind in ("waiting", "untaken")}
     assert values == {QUEUE: "1", **every}
 

@@ -29,8 +29,8 @@ def cluster(cluster: Cluster) -> Cluster:
 
 @pytest.fixture
 def deployed(cluster: Cluster, tmp_path: Path) -> Iterator[Deployed]:
-    with deployments.deployed(cluster, tmp_path) as found:
-        yield found
+    with deployments.deployed(cluster, tmp_path) as deployment:
+        yield deployment
 
 
 def uid_of(deployed: Deployed) -> str:
@@ -38,16 +38,16 @@ def uid_of(deployed: Deployed) -> str:
 
 
 def taints(cluster: Cluster, node: str) -> set[str]:
-    return {one["key"] for one in cluster.get("node", node)["spec"].get("taints", ())}
+    return {taint["key"] for taint in cluster.get("node", node)["spec"].get("taints", ())}
 
 
 @pytest.mark.thorough
 def test_healthy_missing_or_unrelated_node_cannot_be_declared_off(cluster, deployed):
     here = node_of(deployed)
-    for node, told in ((here, "is not powered off"), ("node9", "no node named node9")):
-        refused = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
-        assert (refused.returncode, error_code(refused)) == (18, "cluster.node")
-        assert told in refused.stderr
+    for node, message in ((here, "is not powered off"), ("node9", "no node named node9")):
+        result = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
+        assert (result.returncode, error_code(result)) == (18, "cluster.node")
+        assert message in result.stderr
     assert "did you mean node" in deployed.sturdis("doctor", "--node-is-off", "node9").stderr
     back = deployed.sturdis("doctor", "--node-returned", here)
     assert back.stdout == f"Nothing to change: node {here} is not marked as powered off\n"
@@ -58,11 +58,11 @@ def test_node_with_a_dead_kubelet_is_not_considered_off(cluster, deployed):
     node, before = node_of(deployed), uid_of(deployed)
     with stopped(kubelet(node)):
         lost(cluster, node)
-        told = doctor(deployed).find("node.kubelet")
-        assert "still responds" in told["what"]
-        refused = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
-        assert (refused.returncode, error_code(refused)) == (18, "cluster.node")
-        assert "responds through the API server" in refused.stderr
+        finding = doctor(deployed).find("node.kubelet")
+        assert "still responds" in finding["what"]
+        result = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
+        assert (result.returncode, error_code(result)) == (18, "cluster.node")
+        assert "responds through the API server" in result.stderr
     cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready", "--timeout=90s")
     assert uid_of(deployed) == before
     assert OUT_OF_SERVICE not in taints(cluster, node)
@@ -70,7 +70,7 @@ def test_node_with_a_dead_kubelet_is_not_considered_off(cluster, deployed):
 
 @pytest.mark.thorough
 def test_two_servers_on_one_volume_lose_acknowledged_writes(
-    cluster: Cluster, deployed: Deployed, machine: Machine, tell: Callable[[str], None]
+    cluster: Cluster, deployed: Deployed, machine: Machine, report_metrics: Callable[[str], None]
 ) -> None:
     """The danger that the word of a person is there for, made on purpose."""
     node, before, old = node_of(deployed), uid_of(deployed), server(deployed)
@@ -80,11 +80,11 @@ def test_two_servers_on_one_volume_lose_acknowledged_writes(
     assert uid_of(deployed) == before
     assert OUT_OF_SERVICE not in taints(cluster, node)
 
-    said = deployed.sturdis("doctor", "--node-is-off", node, "--yes")  # which is not true
-    assert said.returncode == 0, said.stdout + said.stderr
+    result = deployed.sturdis("doctor", "--node-is-off", node, "--yes")  # which is not true
+    assert result.returncode == 0, result.stdout + result.stderr
     assert node_of(deployed) != node
     assert Path(f"/proc/{old}").exists(), "the server on the node that was cut off runs on"
-    two_writers(deployed, old, tell)
+    two_writers(deployed, old, report_metrics)
 
     machine.power_on(node)
     processes.wait("the old server ends", lambda: not Path(f"/proc/{old}").exists())
@@ -96,17 +96,17 @@ def test_two_servers_on_one_volume_lose_acknowledged_writes(
 
 def refuses_to_guess(deployed: Deployed, node: str) -> None:
     """What is told of a node that may be off or cut off, and what is not done about it."""
-    told = doctor(deployed).find("node.silent")
-    assert told["what"] == f"node {node} has stopped reporting, and pod {POD} is stuck on it"
+    finding = doctor(deployed).find("node.silent")
+    assert finding["what"] == f"node {node} has stopped reporting, and pod {POD} is stuck on it"
     volume = deployed.get("pvc", f"data-{POD}")["spec"]["volumeName"]
-    assert re.match(r"not ready for .* \(since 2", told["seen"])
-    assert f"volume {volume}" in told["seen"].lower()
-    assert "its server is still writing" in told["why"]
-    for words in ("power", "IPMI", "console", f"--node-is-off {node}", "fix its network instead"):
-        assert words in told["do"]
-    unsaid = deployed.sturdis("doctor", "--node-is-off", node)
-    assert (unsaid.returncode, "error[usage.not_agreed]" in unsaid.stderr) == (2, True)
-    assert "Only you can confirm that the node is powered off." in unsaid.stderr
+    assert re.match(r"not ready for .* \(since 2", finding["seen"])
+    assert f"volume {volume}" in finding["seen"].lower()
+    assert "its server is still writing" in finding["why"]
+    for phrase in ("power", "IPMI", "console", f"--node-is-off {node}", "fix its network instead"):
+        assert phrase in finding["do"]
+    unconfirmed = deployed.sturdis("doctor", "--node-is-off", node)
+    assert (unconfirmed.returncode, "error[usage.not_agreed]" in unconfirmed.stderr) == (2, True)
+    assert "Only you can confirm that the node is powered off." in unconfirmed.stderr
     deployments.grant(deployed.cluster, deployed.namespace, LIMITED, {"pods": ["get"]})
     few = deployed.sturdis("doctor", "--node-is-off", node, "--yes", context=LIMITED)
     assert (few.returncode, error_code(few)) == (18, "cluster.forbidden")
@@ -135,14 +135,14 @@ def two_writers(deployed: Deployed, old: int, tell: Callable[[str], None]) -> No
     assert by_new - left
 
 
-def in_pod(deployed: Deployed, *words: str) -> str:
-    return deployed.kubectl("exec", POD, "-c", "redis", "--", *words)
+def in_pod(deployed: Deployed, *args: str) -> str:
+    return deployed.kubectl("exec", POD, "-c", "redis", "--", *args)
 
 
-def on_node(pid: int, *words: str) -> str:
+def on_node(pid: int, *args: str) -> str:
     """Run a program in the container of a process that the API server does not reach."""
     enter = ("nsenter", "--target", str(pid), "--net", "--mount")
-    return subprocess.run([*enter, *words], capture_output=True, text=True, check=True).stdout
+    return subprocess.run([*enter, *args], capture_output=True, text=True, check=True).stdout
 
 
 def written(prefix: str, run: Callable[..., str], where: object) -> set[str]:

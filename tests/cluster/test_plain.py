@@ -14,7 +14,9 @@ ACCESS = {"tlsSecret": "tls"}
 
 
 @pytest.mark.thorough
-def test_both_changes_of_profile_keep_every_job_under_load(cluster, namespace, tmp_path, tell):
+def test_both_changes_of_profile_keep_every_job_under_load(
+    cluster, namespace, tmp_path, report_metrics
+):
     applying = Applying(cluster, namespace, tmp_path)
     certificate, key = Authority(tmp_path / "authority").certificate("server", "localhost")
     applying.kubectl("create", "secret", "tls", "tls", f"--cert={certificate}", f"--key={key}")
@@ -29,7 +31,7 @@ def test_both_changes_of_profile_keep_every_job_under_load(cluster, namespace, t
         assert steps["configmap/redis-config"] == steps["configmap/redis-dashboard"] == action
         client.wait_flowing(time.time())
         assert client.lost(POD) == set()
-    tell(f"plain to full and back: none of {len(client.events('added'))} jobs lost")
+    report_metrics(f"plain to full and back: none of {len(client.events('added'))} jobs lost")
 
     assert changed(applying.apply()) == {}
     assert applying.redis("--tls", "--insecure", "-p", "6380", "ping") == "PONG"
@@ -48,8 +50,8 @@ def test_a_pending_proxy_is_explained_and_the_server_still_serves(cluster, names
     blocked = applying.run("--yes", wait="6")
     assert blocked.returncode
     assert re.search(r"(?m)^daemonset/.* \(\d+s\)$", blocked.stderr)
-    for words in ("after 6s", "cannot schedule pod", "remove proxy.everyNode"):
-        assert words in blocked.stderr
+    for phrase in ("after 6s", "cannot schedule pod", "remove proxy.everyNode"):
+        assert phrase in blocked.stderr
 
     verified = deployed.verify("--read-only")
     assert verified.verdict("cluster.service") == "pass"

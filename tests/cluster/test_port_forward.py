@@ -37,23 +37,23 @@ def server(cluster: Cluster) -> Iterator[Ref]:
 
 
 def start(cluster: Cluster, namespace: str) -> None:
-    words = ("redis-server", "--protected-mode", "no", "--save", "")
+    args = ("redis-server", "--protected-mode", "no", "--save", "")
     ready = {"exec": {"command": ["redis-cli", "ping"]}, "periodSeconds": 1}
-    redis = pods.container("redis", IMAGE, *words, readinessProbe=ready)
+    redis = pods.container("redis", IMAGE, *args, readinessProbe=ready)
     cluster.apply(pods.pod("server", redis), namespace=namespace)
     cluster.wait_ready(namespace, "server")
 
 
 @pytest.fixture
 def api(cluster: Cluster) -> Iterator[Api]:
-    with Api(cluster.context) as found:
-        yield found
+    with Api(cluster.context) as client:
+        yield client
 
 
 @pytest.fixture
 def forward(api: Api, server: Ref) -> Iterator[PortForward]:
-    with PortForward(api, server, 6379) as found:
-        yield found
+    with PortForward(api, server, 6379) as tunnel:
+        yield tunnel
 
 
 def at(forward: PortForward) -> Address:
@@ -62,9 +62,9 @@ def at(forward: PortForward) -> Address:
 
 def test_a_forwarded_port_carries_every_byte_both_ways(forward):
     payload = os.urandom(16 * MEBI)
-    with Link(at(forward), reply_seconds=SECONDS) as link:
-        assert link.call("SET", "large", payload) == b"OK"
-        held = link.call("GET", "large")
+    with Link(at(forward), reply_seconds=SECONDS) as conn:
+        assert conn.call("SET", "large", payload) == b"OK"
+        held = conn.call("GET", "large")
     assert isinstance(held, bytes)
     assert hashlib.sha256(held).digest() == hashlib.sha256(payload).digest()
 
@@ -73,8 +73,8 @@ def test_many_connections_are_carried_at_once(forward):
     replies: list[str] = []
 
     def ask(number: int) -> None:
-        with Link(at(forward), reply_seconds=SECONDS) as link:
-            replies.extend(text(link.call("ECHO", f"{number}.{turn}")) for turn in range(20))
+        with Link(at(forward), reply_seconds=SECONDS) as conn:
+            replies.extend(text(conn.call("ECHO", f"{number}.{turn}")) for turn in range(20))
 
     threads = [threading.Thread(target=ask, args=(number,)) for number in range(12)]
     for thread in threads:
@@ -85,21 +85,21 @@ def test_many_connections_are_carried_at_once(forward):
 
 
 def test_slow_reader_gets_all_data_without_blocking_others(forward):
-    with Link(at(forward), reply_seconds=SECONDS) as link:
-        link.call("SET", "large", b"x" * (8 * MEBI))
+    with Link(at(forward), reply_seconds=SECONDS) as conn:
+        conn.call("SET", "large", b"x" * (8 * MEBI))
         with socket.socket(socket.AF_UNIX) as slow:
             slow.connect(forward.path)
             slow.sendall(b"GET large\r\n" * 4)
-            assert link.call("PING") == b"PONG"
-            wanted = 4 * (len(f"${8 * MEBI}\r\n") + 8 * MEBI + 2)
-            while wanted > 0:
-                wanted -= len(slow.recv(min(wanted, 1 << 16)))
-    assert wanted == 0
+            assert conn.call("PING") == b"PONG"
+            remaining = 4 * (len(f"${8 * MEBI}\r\n") + 8 * MEBI + 2)
+            while remaining > 0:
+                remaining -= len(slow.recv(min(remaining, 1 << 16)))
+    assert remaining == 0
 
 
 def test_delivers_data_sent_before_the_server_closed(forward):
-    with Link(at(forward), reply_seconds=SECONDS) as link:
-        link.call("SET", "large", b"x" * (4 * MEBI))
+    with Link(at(forward), reply_seconds=SECONDS) as conn:
+        conn.call("SET", "large", b"x" * (4 * MEBI))
     with socket.socket(socket.AF_UNIX) as leaving:
         leaving.connect(forward.path)
         leaving.sendall(b"GET large\r\nQUIT\r\n")
@@ -114,23 +114,23 @@ def test_no_other_user_reaches_the_forwarded_port(forward):
 def test_close_ends_connections_and_cleans_up(api, server):
     before = set(threading.enumerate())
     with PortForward(api, server, 6379) as forward:
-        link = Link(at(forward), reply_seconds=SECONDS)
+        conn = Link(at(forward), reply_seconds=SECONDS)
         idle = socket.socket(socket.AF_UNIX)
         idle.connect(forward.path)
         # Wait until it is forwarded: the kernel resets a connection that was never accepted.
         idle.sendall(b"PING\r\n")
         assert idle.recv(len(b"+PONG\r\n"), socket.MSG_WAITALL) == b"+PONG\r\n"
-        assert link.call("PING") == b"PONG"
+        assert conn.call("PING") == b"PONG"
     assert idle.recv(1) == b""
     idle.close()
-    link.close()
+    conn.close()
     assert set(threading.enumerate()) == before
     assert not Path(forward.path).parent.exists()
 
 
 def test_a_pod_that_is_replaced_is_found_again(cluster, api, server, forward):
-    with Link(at(forward), reply_seconds=SECONDS) as link:
-        link.call("SET", "mine", "1")
+    with Link(at(forward), reply_seconds=SECONDS) as conn:
+        conn.call("SET", "mine", "1")
     cluster.kubectl("delete", "pod", "server", "-n", server.namespace)
     with socket.socket(socket.AF_UNIX) as gone:
         gone.connect(forward.path)
@@ -138,8 +138,8 @@ def test_a_pod_that_is_replaced_is_found_again(cluster, api, server, forward):
     assert forward.refusal is not None
     assert forward.refusal.code == "cluster.not_found"
     start(cluster, server.namespace)
-    with Link(at(forward), reply_seconds=SECONDS) as link:
-        assert (link.call("PING"), link.call("GET", "mine")) == (b"PONG", None)
+    with Link(at(forward), reply_seconds=SECONDS) as conn:
+        assert (conn.call("PING"), conn.call("GET", "mine")) == (b"PONG", None)
 
 
 def test_closed_port_is_refused_with_a_reason(api, server):
@@ -153,37 +153,37 @@ def test_closed_port_is_refused_with_a_reason(api, server):
 
 def test_exec_returns_status_stdout_and_stderr(api, server):
     script = "printf out; printf err >&2; exit 7"
-    ran = streams.run_program(api, server, "redis", ["sh", "-c", script], seconds=SECONDS)
-    assert ran == streams.ProgramResult(7, b"out", b"err")
+    result = streams.run_program(api, server, "redis", ["sh", "-c", script], seconds=SECONDS)
+    assert result == streams.ProgramResult(7, b"out", b"err")
 
 
 def test_exec_uses_no_shell(api, server):
-    words = ["printf", "%s|", "a b", "$HOME", "'", "ü&x=1", ""]
-    ran = streams.run_program(api, server, "redis", words, seconds=SECONDS)
-    assert ran == streams.ProgramResult(0, "a b|$HOME|'|ü&x=1||".encode(), b"")
+    args = ["printf", "%s|", "a b", "$HOME", "'", "ü&x=1", ""]
+    result = streams.run_program(api, server, "redis", args, seconds=SECONDS)
+    assert result == streams.ProgramResult(0, "a b|$HOME|'|ü&x=1||".encode(), b"")
 
 
 def test_long_output_is_complete(api, server):
     command = ["head", "-c", str(5 * MEBI), "/dev/zero"]
-    ran = streams.run_program(api, server, "redis", command, seconds=SECONDS)
-    assert (ran.status, len(ran.out)) == (0, 5 * MEBI)
+    result = streams.run_program(api, server, "redis", command, seconds=SECONDS)
+    assert (result.status, len(result.out)) == (0, 5 * MEBI)
 
 
 def test_hanging_program_times_out(api, server):
-    with pytest.raises(ClusterError) as lost:
+    with pytest.raises(ClusterError) as exc_info:
         streams.run_program(api, server, "redis", ["sleep", "1000"], seconds=0.5)
-    assert lost.value.code == "cluster.lost"
+    assert exc_info.value.code == "cluster.lost"
 
 
 def test_endless_output_is_cut_off(api, server):
-    with pytest.raises(ClusterError) as refused:
+    with pytest.raises(ClusterError) as exc_info:
         streams.run_program(api, server, "redis", ["cat", "/dev/zero"], seconds=SECONDS)
-    assert "16 MiB" in refused.value.why
+    assert "16 MiB" in exc_info.value.why
 
 
 @pytest.mark.parametrize("container", ["redis", "other"])
 def test_reports_missing_program_or_container(api, server, container):
-    with pytest.raises(ClusterError) as refused:
+    with pytest.raises(ClusterError) as exc_info:
         streams.run_program(api, server, container, ["no-such-program"], seconds=SECONDS)
-    assert refused.value.code == "cluster.refused"
-    assert ("no-such-program" if container == "redis" else "other") in refused.value.why
+    assert exc_info.value.code == "cluster.refused"
+    assert ("no-such-program" if container == "redis" else "other") in exc_info.value.why

@@ -36,9 +36,9 @@ DAY_MS = 86_400_000
 @pytest.fixture(scope="module")
 def deployed(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
     folder = tmp_path_factory.mktemp("queues")
-    with deployments.deployed(cluster, folder, lines=PAGE, password=True) as found:
-        fill(found)
-        yield found
+    with deployments.deployed(cluster, folder, lines=PAGE, password=True) as deployment:
+        fill(deployment)
+        yield deployment
 
 
 def fill(deployed: Deployed) -> None:
@@ -46,40 +46,40 @@ def fill(deployed: Deployed) -> None:
     pod = Ref(POD, deployments.POD, deployed.namespace)
     with Api(deployed.cluster.context) as api, PortForward(api, pod, REDIS_PORT) as forward:
         address = Address("", path=forward.path, password=deployed.passwords[0])
-        with Link(address) as link:
+        with Link(address) as conn:
             meta = ("version", "bullmq:6.3.2", "opts.maxLenEvents", 100)
-            link.call("HSET", "bull:mails:meta", *meta)
+            conn.call("HSET", "bull:mails:meta", *meta)
             states = {"failed": 2, "completed": 2, "delayed": (1 << 42) * 4096}
             for job in range(30):
                 state, score = [*states.items()][job % 3]
                 times = ("timestamp", 1, "finishedOn", 2, "opts", "{}")
                 text = ("data", json.dumps({"of": job}), "failedReason", "timeout")
-                link.call("HSET", f"bull:mails:{job}", "name", "mail", *text, *times)
-                link.call("ZADD", f"bull:mails:{state}", score, job)
+                conn.call("HSET", f"bull:mails:{job}", "name", "mail", *text, *times)
+                conn.call("ZADD", f"bull:mails:{state}", score, job)
 
 
 def place(deployed: Deployed) -> tuple[str, ...]:
     return ("--context", deployed.cluster.context, "--spec", str(deployed.file))
 
 
-def run(deployed: Deployed, *words: str, cwd: Path) -> dict[str, Any]:
-    done = sturdis("queues", *words, *place(deployed), "--json", cwd=cwd, timeout=300)
-    assert done.returncode == 0, done.stdout + done.stderr
-    found: dict[str, Any] = json.loads(done.stdout)
-    return found
+def run(deployed: Deployed, *args: str, cwd: Path) -> dict[str, Any]:
+    result = sturdis("queues", *args, *place(deployed), "--json", cwd=cwd, timeout=300)
+    assert result.returncode == 0, result.stdout + result.stderr
+    output: dict[str, Any] = json.loads(result.stdout)
+    return output
 
 
 def test_every_task_works_on_a_deployment(deployed, tmp_path):
-    def queues(*words: str) -> dict[str, Any]:
-        return run(deployed, *words, cwd=tmp_path)
+    def queues(*args: str) -> dict[str, Any]:
+        return run(deployed, *args, cwd=tmp_path)
 
     (row,) = queues()["queues"]
     assert (row["queue"], row["failed"], row["delayed"]) == ("mails", 10, 10)
     assert queues("show", "mails")["failures"][0]["jobs"] == 10
-    assert "failed jobs in bull:mails" in {one["what"] for one in queues("memory")["shares"]}
-    found = queues("find", "mails", "--reason", "timeout", "--state", "failed", "--limit", "3")
-    assert len(found["jobs"]) == 3
-    first = found["jobs"][0]["fields"]["data"]
+    assert "failed jobs in bull:mails" in {share["what"] for share in queues("memory")["shares"]}
+    output = queues("find", "mails", "--reason", "timeout", "--state", "failed", "--limit", "3")
+    assert len(output["jobs"]) == 3
+    first = output["jobs"][0]["fields"]["data"]
     where = f"data.of == {json.loads(first)['of']}"
     assert queues("retry", "mails", "--where", where, "--yes")["jobs"] == 1
     removed = sturdis(
@@ -115,22 +115,22 @@ def test_board_shows_queues_with_the_password(deployed):
     ref = Ref(POD, pod["metadata"]["name"], deployed.namespace)
     with Api(deployed.cluster.context) as api, PortForward(api, ref, board.PAGE_PORT) as forward:
 
-        def asked(path: str, password: str, method: str = "GET") -> tuple[int, str]:
+        def fetch(path: str, password: str, method: str = "GET") -> tuple[int, str]:
             login = b64encode(f"anyone:{password}".encode()).decode()
             with closing(ThroughSocket(forward.path)) as connection:
                 connection.request(method, path, headers={"Authorization": f"Basic {login}"})
-                answer = connection.getresponse()
-                return answer.status, answer.read().decode()
+                response = connection.getresponse()
+                return response.status, response.read().decode()
 
         secret = deployed.passwords[0]
-        assert asked("/", "wrong")[0] == asked("/api/queues", "")[0] == 401
-        assert "<title>Bull Dashboard</title>" in asked("/", secret)[1]
-        wait_until(lambda: '"bull:mails"' in asked("/api/queues", secret)[1], "the queue")
-        assert asked("/api/queues/bull%3Amails/pause", secret, "PUT")[0] == 405
+        assert fetch("/", "wrong")[0] == fetch("/api/queues", "")[0] == 401
+        assert "<title>Bull Dashboard</title>" in fetch("/", secret)[1]
+        wait_until(lambda: '"bull:mails"' in fetch("/api/queues", secret)[1], "the queue")
+        assert fetch("/api/queues/bull%3Amails/pause", secret, "PUT")[0] == 405
 
 
 def test_reapplying_the_board_changes_nothing(deployed):
-    again = deployed.sturdis("apply", "--dry-run")
-    assert again.returncode == 0, again.stderr
-    assert "Nothing to change" in again.stdout
+    result = deployed.sturdis("apply", "--dry-run")
+    assert result.returncode == 0, result.stderr
+    assert "Nothing to change" in result.stdout
     assert deployed.verify().verdict("cluster.drift") == "pass"

@@ -40,19 +40,19 @@ def tried(cluster: Cluster, namespace: str, manifest: dict[str, Any]) -> Any:
     """Give what the API server would keep of an object; unknown fields are refused."""
     meta = manifest["metadata"]
     where = {"namespace": namespace} if "namespace" in meta else {}
-    given = json.dumps(manifest | {"metadata": meta | where})
-    answer = cluster.kubectl(
+    payload = json.dumps(manifest | {"metadata": meta | where})
+    output = cluster.kubectl(
         "apply", "--server-side", "--field-manager=sturdis", "--dry-run=server",
-        "--validate=strict", "--force-conflicts", "--output=json", "--filename=-", given=given,
+        "--validate=strict", "--force-conflicts", "--output=json", "--filename=-", given=payload,
     )  # fmt: skip
-    return json.loads(answer)
+    return json.loads(output)
 
 
 def unlike(manifest: dict[str, Any], kept: Any) -> list[str]:
     """Name the fields that came back otherwise; where it was tried is not one."""
     meta = {key: value for key, value in manifest["metadata"].items() if key != "namespace"}
-    given = {**manifest, "metadata": meta}
-    return [str(one) for one in manifests.drift(given, kept)]
+    payload = {**manifest, "metadata": meta}
+    return [str(difference) for difference in manifests.drift(payload, kept)]
 
 
 SENTINEL = """\
@@ -104,8 +104,8 @@ def test_namespace_enforces_pod_security(cluster, namespace):
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": meta, "spec": inside}
     tried(cluster, namespace, pod)
     on_the_host = json.dumps(pod | {"spec": inside | {"hostNetwork": True}})
-    refused = cluster.try_kubectl("create", "--dry-run=server", "-f", "-", given=on_the_host)
-    assert "violates PodSecurity" in refused.stderr
+    result = cluster.try_kubectl("create", "--dry-run=server", "-f", "-", given=on_the_host)
+    assert "violates PodSecurity" in result.stderr
 
 
 def wait_established(cluster: Cluster, definition: str) -> None:
@@ -122,19 +122,19 @@ def wait_established(cluster: Cluster, definition: str) -> None:
 @contextlib.contextmanager
 def defined(cluster: Cluster) -> Iterator[None]:
     """Let the API server know the resources of operators, where it does not."""
-    made = []
+    created = []
     for path in DEFINITIONS.glob("*.xz"):
         definition = yaml.load(lzma.decompress(path.read_bytes()), Loader=yaml.CSafeLoader)
         name = f"crd/{definition['metadata']['name']}"
         if cluster.try_kubectl("get", name).returncode:
             cluster.kubectl("create", "--filename=-", given=json.dumps(definition))
-            made.append(name)
+            created.append(name)
             wait_established(cluster, name)
     try:
         yield
     finally:
-        if made:
-            cluster.kubectl("delete", *made)
+        if created:
+            cluster.kubectl("delete", *created)
 
 
 @pytest.mark.thorough

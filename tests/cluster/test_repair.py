@@ -29,9 +29,9 @@ DAMAGE = f"""
 def blocks() -> list[str]:
     """Give what docs/repair.md has typed on Kubernetes, in its order."""
     _before, _head, section = (ROOT / "docs/repair.md").read_text().partition("\n## On Kubernetes")
-    found = re.findall(r"(?ms)^```sh\n(.*?)^```", section.partition("\n## ")[0])
-    assert len(found) >= 4
-    return found
+    code_blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", section.partition("\n## ")[0])
+    assert len(code_blocks) >= 4
+    return code_blocks
 
 
 def fitted(block: str) -> str:
@@ -47,10 +47,10 @@ def typed(block: str, folder: Path, redis: Faulty) -> None:
     places = (Path(cluster.program).parent, Path(sys.executable).parent, os.environ["PATH"])
     environ = os.environ | {"PATH": ":".join(map(str, places))}
     script = f"set -e\n{fitted(block)}".replace("-n redis ", f"-n {redis.deployed.namespace} ")
-    done = subprocess.run(
+    result = subprocess.run(
         ["bash", "-c", script], cwd=folder, env=environ, capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, f"{block}\n{done.stdout}{done.stderr}"
+    assert result.returncode == 0, f"{block}\n{result.stdout}{result.stderr}"
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def typed(block: str, folder: Path, redis: Faulty) -> None:
     [("full", "sturdis repair"), ("plain", "reading the append only file")],
     ids=["full", "plain"],
 )
-def test_documented_repair_of_a_claim_works(cluster, tmp_path, tell, profile, logged):
+def test_documented_repair_of_a_claim_works(cluster, tmp_path, report_metrics, profile, logged):
     examples = tmp_path / "examples"
     examples.mkdir()
     pod = (ROOT / "examples/repair-pod.yaml").read_text()
@@ -80,7 +80,7 @@ def test_documented_repair_of_a_claim_works(cluster, tmp_path, tell, profile, lo
         cluster.wait_ready(redis.deployed.namespace, NAME)
         left = set(redis.says("--scan", "--pattern", "key:*").split())
     lost = {f"key:{number}" for number in range(1, KEYS + 1)} - left
-    tell(f"repair of a claim: {len(left)} of {KEYS} keys are there, {len(lost)} were hit")
+    report_metrics(f"repair of a claim: {len(left)} of {KEYS} keys are there, {len(lost)} were hit")
     assert lost == {f"key:{HIT}"}
 
 
@@ -97,5 +97,5 @@ def has_exited(redis: Faulty) -> bool:
 def refusal(redis: Faulty) -> str:
     """Give what the server's container said when it refused to start; empty: not yet."""
     logs = ("logs", NAME, "-c", "redis")
-    done = redis.deployed.cluster.try_kubectl("-n", redis.deployed.namespace, *logs)
-    return done.stdout
+    result = redis.deployed.cluster.try_kubectl("-n", redis.deployed.namespace, *logs)
+    return result.stdout

@@ -51,38 +51,38 @@ def waiting(deployed):
 def runbook(deployed):
     """Yield the words of each command in the runbook, for this deployment."""
     section = (ROOT / "docs/restore.md").read_text().partition("## In a cluster")[2]
-    place = f"--context {deployed.cluster.context} --spec {deployed.file}"
+    target_args = f"--context {deployed.cluster.context} --spec {deployed.file}"
     for line in re.search(r"```sh\n(.*?)```", section, re.DOTALL)[1].splitlines():
-        yield shlex.split(line.replace("--context prod", place), comments=True)[1:]
+        yield shlex.split(line.replace("--context prod", target_args), comments=True)[1:]
 
 
-def typed(words, answer=b""):
+def typed(words, reply=b""):
     """Run a command on a terminal, answer its question, and return what it showed."""
     leader, follower = pty.openpty()
-    shown, ends = b"", dict.fromkeys(("stdin", "stdout", "stderr"), follower)
+    output, ends = b"", dict.fromkeys(("stdin", "stdout", "stderr"), follower)
     with subprocess.Popen([*STURDIS, *words], **ends) as process:
         os.close(follower)
         with contextlib.suppress(OSError):  # how Linux tells that the other side is closed
             while part := os.read(leader, 4096):
-                shown += part
-                if answer and b"[y/N]" in shown:
-                    os.write(leader, answer)
-                    answer = b""
+                output += part
+                if reply and b"[y/N]" in output:
+                    os.write(leader, reply)
+                    reply = b""
     os.close(leader)
-    assert process.returncode == 0, shown.decode()
-    return shown.decode()
+    assert process.returncode == 0, output.decode()
+    return output.decode()
 
 
 def piped(words):
-    done = sturdis(*words, timeout=300)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    result = sturdis(*words, timeout=300)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bucket, tmp_path):
     # The image of Sturdis has no server that reads the data of the deployment's Redis 8.0.
     with archived(cluster, bucket, tmp_path, "", PODS[:1]) as deployed:
-        status, log, one_queue, timed, plan, whole, resume = runbook(deployed)
+        status, log, one_queue, timed, plan, full_restore, resume = runbook(deployed)
         await_archiver(deployed)
         write(deployed, *add_jobs("mails", 1, 2, 3), *add_jobs("other", 1))
         write(deployed, *obliterate("mails", 1, 2, 3), *add_jobs("other", 2))
@@ -94,21 +94,21 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
 
         write(deployed)
         now = datetime.now(ZoneInfo("Asia/Kolkata"))  # the pod's own zone is UTC
-        words = [f"{now:%H:%M:%S.%f}"[:-3] if word == "14:00" else word for word in timed]
+        args = [f"{now:%H:%M:%S.%f}"[:-3] if word == "14:00" else word for word in timed]
         environ = os.environ | {"TZ": "Asia/Kolkata"}  # a preloaded process would not read it
-        shown = subprocess.check_output([*STURDIS, *words], env=environ, text=True)
-        assert f"({now:%Y-%m-%d %H:%M:%S} IST)" in shown
+        output = subprocess.check_output([*STURDIS, *args], env=environ, text=True)
+        assert f"({now:%Y-%m-%d %H:%M:%S} IST)" in output
 
         write(deployed, ("FLUSHALL",), *add_jobs("other", 9))
         assert re.search(r"WAITING\n(.*\n)*bull:mails +3\n", piped(plan))
         assert waiting(deployed) == [0, 1]
-        shown = typed(whole, b"y\r")
+        output = typed(full_restore, b"y\r")
         assert waiting(deployed) == [3, 2]
         assert call(deployed, ("HEXISTS", "bull:mails:meta", "paused")) == 1
         piped(resume)
         assert call(deployed, ("HEXISTS", "bull:mails:meta", "paused")) == 0
 
-        undo = re.findall(r"To undo this, run:\s+sturdis (restore .*)", COLOR.sub("", shown))[-1]
+        undo = re.findall(r"To undo this, run:\s+sturdis (restore .*)", COLOR.sub("", output))[-1]
         piped([*shlex.split(undo), "--yes"])
         assert waiting(deployed) == [0, 1]
         assert "db15" not in text(call(deployed, ("INFO", "keyspace")))
@@ -144,8 +144,8 @@ def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster,
         wait_until(has_new_master, "another server is master", every=1)
         write(deployed, *add_jobs("mails", 3))
         write(deployed, ("FLUSHALL",))
-        done = deployed.sturdis("restore", "--to", "before:flushall", "--yes", "--json")
-        assert json.loads(done.stdout)["jobs"] == {"bull:mails": {"waiting": 3}}, done.stderr
+        result = deployed.sturdis("restore", "--to", "before:flushall", "--yes", "--json")
+        assert json.loads(result.stdout)["jobs"] == {"bull:mails": {"waiting": 3}}, result.stderr
         write(deployed, *add_jobs("other", 1))
         prove_now(deployed)
         assert segments.last_proof(store).differences == ()

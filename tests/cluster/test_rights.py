@@ -26,15 +26,15 @@ ACCOUNT = "limited"
 @pytest.fixture(scope="module")
 def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
     folder = tmp_path_factory.mktemp("guarded")
-    with deployments.deployed(cluster, folder, password=True) as found:
-        yield found
+    with deployments.deployed(cluster, folder, password=True) as deployment:
+        yield deployment
 
 
 def user_of(cluster: Cluster, namespace: str, role: str, file: Path) -> Path:
     """Make a service account with a role of ours, and return its kubeconfig."""
 
-    def kubectl(*words: str) -> str:
-        return cluster.kubectl("-n", namespace, *words)
+    def kubectl(*args: str) -> str:
+        return cluster.kubectl("-n", namespace, *args)
 
     kubectl("create", "serviceaccount", f"{ACCOUNT}-{role}")
     kubectl("apply", "-f", str(ROLES / f"{role}.yaml"))
@@ -64,14 +64,14 @@ def as_user(
     folder = tmp_path_factory.mktemp("users")
     files: dict[str, Path] = {}
 
-    def run(role: str, verb: str, *words: str, **how: Any) -> subprocess.CompletedProcess[str]:
+    def run(role: str, verb: str, *args: str, **how: Any) -> subprocess.CompletedProcess[str]:
         if role not in files:
             files[role] = user_of(guarded.cluster, guarded.namespace, role, folder / role)
         env = {**os.environ, "KUBECONFIG": str(files[role])}
         if verb == "drill":  # its options follow the second word
             where = ("--context", guarded.cluster.context, "--spec", str(guarded.file))
-            return sturdis(verb, *words, *where, "--hooks", str(HOOKS), env=env)
-        return guarded.sturdis(verb, *words, env=env, **how)
+            return sturdis(verb, *args, *where, "--hooks", str(HOOKS), env=env)
+        return guarded.sturdis(verb, *args, env=env, **how)
 
     yield run
     for role in files:  # it is in no namespace that goes
@@ -80,10 +80,10 @@ def as_user(
 
 @pytest.mark.thorough
 def test_role_suffices_for_verify_and_doctor(guarded, as_user):
-    found = as_user("verify", "verify", "--json")
-    checks = {one["id"]: one for one in json.loads(found.stdout)["checks"]}
+    result = as_user("verify", "verify", "--json")
+    checks = {check["id"]: check for check in json.loads(result.stdout)["checks"]}
     ill = {"unknown", "fail"}
-    assert {name: one["seen"] for name, one in checks.items() if one["verdict"] in ill} == {}
+    assert {name: check["seen"] for name, check in checks.items() if check["verdict"] in ill} == {}
     assert as_user("verify", "cli", "acl", "whoami").stdout == "sturdis\n"
     assert as_user("verify", "doctor").stdout == guarded.sturdis("doctor").stdout
     assert as_user("verify", "verify", "--restart", "--yes").returncode == 0
@@ -92,20 +92,20 @@ def test_role_suffices_for_verify_and_doctor(guarded, as_user):
 
 def test_role_suffices_for_apply_and_grow(guarded, as_user):
     restarted = guarded.with_spec(memory="{limit: 160Mi}")
-    for said in ("Redis is ready at", "Nothing changed"):
-        done = as_user("apply", "apply", "--yes", "--wait", "120", spec=restarted)
-        assert done.returncode == 0, done.stderr
-        assert said in done.stdout
+    for expected in ("Redis is ready at", "Nothing changed"):
+        result = as_user("apply", "apply", "--yes", "--wait", "120", spec=restarted)
+        assert result.returncode == 0, result.stderr
+        assert expected in result.stdout
     larger = guarded.with_spec(memory="{limit: 160Mi}", storage="{size: 2Gi}")
-    done = as_user("apply", "grow", "--yes", spec=larger)
-    assert done.returncode == 0, done.stderr
+    result = as_user("apply", "grow", "--yes", spec=larger)
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.thorough
 def test_role_suffices_for_a_drill(guarded, as_user):
     guarded.kubectl("label", "namespace", guarded.namespace, "sturdis/drills=allowed")
-    done = as_user("drill", "drill", "run", "pod-delete", "--rounds", "1")
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = as_user("drill", "drill", "run", "pod-delete", "--rounds", "1")
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.thorough
@@ -114,6 +114,6 @@ def test_role_suffices_for_migrate(guarded, as_user):
     old = (pods.service("queue", 6379), pods.stateful_redis("queue", deployments.IMAGE, "1Gi"))
     guarded.cluster.apply(*old, namespace=guarded.namespace)
     guarded.cluster.wait_ready(guarded.namespace, "queue-0")
-    for words in (("--yes",), ("--confirm", "--yes")):
-        done = as_user("migrate", "migrate", "--from", "redis://queue", *words)
-        assert done.returncode == 0, done.stderr
+    for args in (("--yes",), ("--confirm", "--yes")):
+        result = as_user("migrate", "migrate", "--from", "redis://queue", *args)
+        assert result.returncode == 0, result.stderr

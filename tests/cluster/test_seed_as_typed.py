@@ -149,9 +149,9 @@ def follow_the_readme(folder: Path, application: gitops.Application, commit: str
 
 
 def assert_sturdis_finds_the_spec(folder: Path, cluster: Cluster) -> None:
-    def run(*words: str):
+    def run(*args: str):
         return sturdis(
-            *words, "--context", cluster.context, cwd=folder, env=environment_for(cluster)
+            *args, "--context", cluster.context, cwd=folder, env=environment_for(cluster)
         )
 
     verified = run("verify", "--json")

@@ -22,7 +22,7 @@ def deployed(cluster, namespace, tmp_path):
 
 
 @pytest.mark.sentinels
-def test_losing_pods_or_a_volume_loses_no_job(deployed, tmp_path, tell):
+def test_losing_pods_or_a_volume_loses_no_job(deployed, tmp_path, report_metrics):
     deployed.wait_for_sentinels()
     deployed.assert_passes_verify()
 
@@ -31,7 +31,9 @@ def test_losing_pods_or_a_volume_loses_no_job(deployed, tmp_path, tell):
         deployed.kubectl("delete", "pod", *PODS)
         deployed.cluster.wait_ready(deployed.namespace, *PODS)
 
-    with under_load(deployed, tmp_path, tell, lose_all_pods_and_the_masters_volume) as redis:
+    with under_load(
+        deployed, tmp_path, report_metrics, lose_all_pods_and_the_masters_volume
+    ) as redis:
         master = redis.master()
         redis.fails("the master's pod is deleted", lambda: redis.delete(master))
         redis.fails("all pods are deleted", lambda: redis.delete(*PODS))
@@ -69,14 +71,16 @@ truncate -s 40 /data/appendonlydir/*.incr.aof
 
 @pytest.mark.sentinels
 @pytest.mark.thorough
-def test_rolling_restart_and_truncated_master_lose_no_job(deployed, tmp_path, tell):
+def test_rolling_restart_and_truncated_master_lose_no_job(deployed, tmp_path, report_metrics):
     def cut_the_masters_file_and_lose_all_pods() -> None:
         redis.wait_served()
         deployed.kubectl("exec", redis.master(), "-c", "redis", "--", "sh", "-ec", CUT)
         deployed.kubectl("delete", "pod", *PODS, "--grace-period=1")
         deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")
 
-    with under_load(deployed, tmp_path, tell, cut_the_masters_file_and_lose_all_pods) as redis:
+    with under_load(
+        deployed, tmp_path, report_metrics, cut_the_masters_file_and_lose_all_pods
+    ) as redis:
         redis.fails("a rolling restart", redis.restart)
 
 
@@ -94,12 +98,12 @@ test -s {STARTING} ||
 
 @pytest.mark.sentinels
 @pytest.mark.thorough
-def test_promotes_advised_pod_without_an_intact_majority(deployed, tmp_path, tell):
-    redis = Replicated(deployed, tmp_path, tell)
+def test_promotes_advised_pod_without_an_intact_majority(deployed, tmp_path, report_metrics):
+    redis = Replicated(deployed, tmp_path, report_metrics)
     redis.wait_served()
     deployed.sturdis("cli", "set", "job", "kept")
     master = redis.master()
-    wiped, whole = (pod for pod in PODS if pod != master)
+    wiped, intact = (pod for pod in PODS if pod != master)
     deployed.kubectl("exec", master, "-c", "redis", "--", "sh", "-ec", DAMAGE)
     redis.lose_volume(wiped)
     deployed.kubectl("delete", "pod", *PODS, "--grace-period=1")
@@ -112,8 +116,8 @@ def test_promotes_advised_pod_without_an_intact_majority(deployed, tmp_path, tel
     undecided = doctor(deployed).find("member.undecided")
     for state in ("damaged", "empty", "whole"):
         assert state in undecided["seen"]
-    assert f"--promote {whole}" in undecided["do"]
-    deployed.sturdis("doctor", "--promote", whole)
+    assert f"--promote {intact}" in undecided["do"]
+    deployed.sturdis("doctor", "--promote", intact)
     deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")
-    assert redis.master() == whole
+    assert redis.master() == intact
     assert deployed.sturdis("cli", "get", "job").stdout == "kept\n"

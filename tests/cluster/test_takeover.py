@@ -32,11 +32,11 @@ class Case:
 
 
 def generated(seed):
-    draw = random.Random(seed)  # noqa: S311
+    rng = random.Random(seed)  # noqa: S311
     route = "adopt" if seed % 3 == 0 else "git"
     moments = MOMENTS[:2] if route == "adopt" else MOMENTS
-    profile = draw.choice(("plain", "full"))
-    return Case(Handwritten.generated(draw), profile, route, moments[seed % len(moments)])
+    profile = rng.choice(("plain", "full"))
+    return Case(Handwritten.generated(rng), profile, route, moments[seed % len(moments)])
 
 
 CASES = [
@@ -81,22 +81,22 @@ class Takeover:
     def pod(self):
         return self.applying.get("pod", POD)
 
-    def redis(self, *words):
+    def redis(self, *args):
         login = ("--no-auth-warning", "-a", PASSWORD) if self.case.old.password else ()
-        return self.applying.redis(*login, *words)
+        return self.applying.redis(*login, *args)
 
-    def until_accepted(self, *words):
+    def until_accepted(self, *args):
         """Run apply, and follow the advice of each refusal."""
-        while (done := self.applying.run("--yes", "--json", *words)).returncode:
-            assert PASSWORD not in done.stdout + done.stderr
-            error = json.loads(done.stdout)["error"]
-            said = f"{error['what']}: {error['why']}"
-            assert any(reason in said for reason in true_reasons(self.case.old)), error
+        while (result := self.applying.run("--yes", "--json", *args)).returncode:
+            assert PASSWORD not in result.stdout + result.stderr
+            error = json.loads(result.stdout)["error"]
+            message = f"{error['what']}: {error['why']}"
+            assert any(reason in message for reason in true_reasons(self.case.old)), error
             assert error not in self.refusals
             assert self.pod()["metadata"]["uid"] in self.old_pods
             self.refusals.append(error)
             self.follow(error["do"])
-        return json.loads(done.stdout)
+        return json.loads(result.stdout)
 
     def follow(self, advice):
         folder = self.applying.folder
@@ -109,11 +109,11 @@ class Takeover:
             command = commands_in(advice)[0]
             # A wrong password first: that is refused too, and its advice corrects the Secret.
             password = "wrong" if " create " in command else PASSWORD
-            done = typed(f"REDISCLI_AUTH={password}; {command}", folder)
-            assert done.returncode == 0, done.stderr
+            result = typed(f"REDISCLI_AUTH={password}; {command}", folder)
+            assert result.returncode == 0, result.stderr
         else:
-            done = typed(commands_in(advice)[0], folder)
-            assert done.returncode == 0, done.stderr
+            result = typed(commands_in(advice)[0], folder)
+            assert result.returncode == 0, result.stderr
 
     def replace_pod(self, moment):
         """Delete the old pod if that is due. Return whether another old one has taken its place."""
@@ -136,9 +136,9 @@ class Takeover:
         objects = [
             o for o in yaml.safe_load_all(rendered.stdout) if "coreos" not in o["apiVersion"]
         ]
-        words = ("apply", "--server-side", "--force-conflicts", "--field-manager=git", "-f", "-")
-        done = self.applying.cluster.try_kubectl(*words, given=yaml.safe_dump_all(objects))
-        return done.returncode == 0
+        args = ("apply", "--server-side", "--force-conflicts", "--field-manager=git", "-f", "-")
+        result = self.applying.cluster.try_kubectl(*args, given=yaml.safe_dump_all(objects))
+        return result.returncode == 0
 
     def by_adoption(self):
         self.until_accepted("--adopt", "--dry-run")
@@ -169,7 +169,9 @@ class Takeover:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_it_is_taken_over_or_refused_with_advice_that_works(case, cluster, namespace, home, tell):
+def test_it_is_taken_over_or_refused_with_advice_that_works(
+    case, cluster, namespace, home, report_metrics
+):
     if case.old.is_host_path and not cluster.node_faults:
         pytest.skip("a hostPath volume needs the nodes of this machine")
     with case.old.volume_in(cluster, namespace):
@@ -180,7 +182,7 @@ def test_it_is_taken_over_or_refused_with_advice_that_works(case, cluster, names
         client.start(SECRET if case.old.password else None)
         for number in range(case.old.data_megabytes // 10):
             takeover.redis("setrange", f"cache:{number}", "10000000", "x")
-        began = time.time()
+        started_at = time.time()
 
         takeover.by_adoption() if case.route == "adopt" else takeover.through_git()
 
@@ -196,5 +198,7 @@ def test_it_is_taken_over_or_refused_with_advice_that_works(case, cluster, names
         events = takeover.applying.get("events", f"--field-selector=involvedObject.name={POD}")
         pods = {event["involvedObject"]["uid"] for event in events["items"]}
         assert len(pods - takeover.old_pods) == 1
-        gap = client.longest_gap(began)
-        tell(f"takeover of {case}: {len(takeover.refusals)} refusals, longest gap {gap:.0f}s")
+        gap = client.longest_gap(started_at)
+        report_metrics(
+            f"takeover of {case}: {len(takeover.refusals)} refusals, longest gap {gap:.0f}s"
+        )

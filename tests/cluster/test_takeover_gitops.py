@@ -76,15 +76,15 @@ def has_failed(status):
     return "updates to statefulset spec" in status.get("operationState", {}).get("message", "")
 
 
-def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, tell):
+def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, report_metrics):
     repository = gitops.repository(tmp_path)
     folder, deployed = repository.folder, Deployed(cluster, NAMESPACE, repository.spec)
     push_handwritten(repository)
 
     def type_step(pattern):
-        (command,) = re.findall(pattern, refused.stderr)
-        done = typed(command + " --yes" * command.startswith("sturdis"), folder)
-        assert done.returncode == 0, done.stdout + done.stderr
+        (command,) = re.findall(pattern, render_result.stderr)
+        result = typed(command + " --yes" * command.startswith("sturdis"), folder)
+        assert result.returncode == 0, result.stdout + result.stderr
 
     with (
         argocd.running(),
@@ -94,11 +94,11 @@ def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, te
         application.settled(repository.git("rev-parse", "HEAD"))
         first, second = PlainClient(cluster, NAMESPACE), PlainClient(cluster, NAMESPACE, "second")
         first.start()
-        began, old = time.time(), deployed.get("pod", POD)["metadata"]["uid"]
+        started_at, old = time.time(), deployed.get("pod", POD)["metadata"]["uid"]
 
         repository.spec.write_text(SPEC)
-        refused = sturdis("render", cwd=folder)
-        assert refused.returncode == 2
+        render_result = sturdis("render", cwd=folder)
+        assert render_result.returncode == 2
         type_step(r"will find the jobs:\n +(sturdis apply .*)")
         type_step(r"kubectl .* annotate .*")
         commit = repository.commit(SPEC, "--yes")
@@ -115,7 +115,9 @@ def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, te
         for client in (first, second):
             client.wait_flowing(time.time())
             assert client.lost(POD) == set()
-        tell(f"takeover under Argo CD: longest gap {first.longest_gap(began):.0f} s, no job lost")
+        report_metrics(
+            f"takeover under Argo CD: longest gap {first.longest_gap(started_at):.0f} s, no job lost"
+        )
         events = deployed.get("events", f"--field-selector=involvedObject.name={POD}")["items"]
         assert len({event["involvedObject"]["uid"] for event in events}) == 2
         assert len(deployed.get("pod", POD)["spec"]["containers"]) == 2

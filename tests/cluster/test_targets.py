@@ -18,11 +18,13 @@ pytestmark = pytest.mark.xdist_group("targets")
 
 @pytest.fixture(scope="module")
 def pod(cluster, tmp_path_factory):
-    with deployments.deployed(cluster, tmp_path_factory.mktemp("targets"), password=True) as found:
-        ref = Ref(POD, deployments.POD, found.namespace)
+    with deployments.deployed(
+        cluster, tmp_path_factory.mktemp("targets"), password=True
+    ) as deployment:
+        ref = Ref(POD, deployments.POD, deployment.namespace)
         with Api(cluster.context) as api, PortForward(api, ref, REDIS_PORT) as forward:
-            login = {"username": STURDIS.name, "password": found.passwords[-1]}
-            yield found, Address("", path=forward.path, **login)
+            login = {"username": STURDIS.name, "password": deployment.passwords[-1]}
+            yield deployment, Address("", path=forward.path, **login)
 
 
 ELSEWHERE = {"migrate", "restore", "archive status", "archive prove", "archive missing"}
@@ -30,11 +32,11 @@ ELSEWHERE = {"migrate", "restore", "archive status", "archive prove", "archive m
 
 
 @pytest.mark.parametrize(
-    "verb", [one for one in targets.parameters() if ELSEWHERE.isdisjoint(one.values)]
+    "verb", [param for param in targets.parameters() if ELSEWHERE.isdisjoint(param.values)]
 )
 @pytest.mark.thorough
 def test_a_verb_covers_the_pod_or_refuses_it(pod, verb, tmp_path):
     deployed, address = pod
-    words = ("--context", deployed.cluster.context, "--spec", str(deployed.file))
-    site = targets.Site(words, dict.fromkeys(targets.QUEUES, address), os.environ, tmp_path)
-    targets.cross(site, verb, "pod")
+    args = ("--context", deployed.cluster.context, "--spec", str(deployed.file))
+    target_env = targets.Site(args, dict.fromkeys(targets.QUEUES, address), os.environ, tmp_path)
+    targets.cross(target_env, verb, "pod")

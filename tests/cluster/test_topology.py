@@ -34,7 +34,7 @@ WAIT = "600"
 
 def members(deployed: Deployed) -> tuple[Member, ...]:
     with connect(ClusterRequest(deployed.cluster.context), deployed.spec) as (cluster, spec):
-        return Group(cluster, spec).look()
+        return Group(cluster, spec).inspect_members()
 
 
 def await_failover_armed(deployed: Deployed) -> None:
@@ -75,30 +75,32 @@ def follow_advice(applying: Applying, printed: str) -> None:
     advised = re.findall(r"(?m)^  ((?:sturdis .*|kubectl .* get secret .*))$", printed)
     assert len(advised) >= 2, printed
     for command in advised:
-        done = typed(command, applying.folder)
-        assert done.returncode in {0, 1, 3}, command + done.stdout + done.stderr  # verify may warn
-        assert done.stdout, command + done.stderr
+        result = typed(command, applying.folder)
+        assert result.returncode in {0, 1, 3}, (
+            command + result.stdout + result.stderr
+        )  # verify may warn
+        assert result.stdout, command + result.stderr
 
 
 @pytest.mark.thorough
-def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, tell):
+def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, report_metrics):
     applying = Applying(cluster, namespace, tmp_path)
     deployed = Deployed(cluster, namespace, applying.spec(access=CLOSED))
 
-    def apply(topology: str, *words: str) -> subprocess.CompletedProcess[str]:
+    def apply(topology: str, *args: str) -> subprocess.CompletedProcess[str]:
         applying.spec(topology=topology, access=CLOSED)
-        done = applying.run("--yes", *words, wait=WAIT)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done
+        result = applying.run("--yes", *args, wait=WAIT)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result
 
     follow_advice(applying, apply("single").stdout)
-    with under_load(deployed, tmp_path, lambda line: tell(f"topology, {line}")) as redis:
-        flows = flowing(redis.log, tell)
-        done = apply("sentinel")
-        assert "Downtime: writes pause once for about" in done.stderr
+    with under_load(deployed, tmp_path, lambda line: report_metrics(f"topology, {line}")) as redis:
+        flows = flowing(redis.log, report_metrics)
+        result = apply("sentinel")
+        assert "Downtime: writes pause once for about" in result.stderr
         flows("one to three")
-        follow_advice(applying, done.stdout)
-        assert [one.role for one in members(deployed)].index("master") != 0
+        follow_advice(applying, result.stdout)
+        assert [member.role for member in members(deployed)].index("master") != 0
 
         # The way back is interrupted, and taken back.
         applying.spec(access=CLOSED)
@@ -110,8 +112,8 @@ def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, te
 
         # It is interrupted again, and repeated.
         applying.spec(access=CLOSED)
-        status, told = applying.interrupted("Done: hand over")
-        assert status == 130, told
+        status, output = applying.interrupted("Done: hand over")
+        assert status == 130, output
         apply("single")
         flows("three to one")
         assert "Nothing to change" in apply("single").stderr
@@ -141,14 +143,14 @@ def runbook() -> dict[str, list[str]]:
 @pytest.mark.tier("gitops")
 @pytest.mark.xdist_group("namespace redis or Argo CD")
 @pytest.mark.thorough
-def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, tell):
+def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, report_metrics):
     def follow(topology: str, part: str) -> str:
         kept.repository.spec.write_text(kept.text(f"{closed}topology: {topology}\n"))
         printed = ""
         for command in runbook()[part]:
-            done = typed(command, kept.repository.folder)
-            assert done.returncode == 0, command + done.stdout + done.stderr
-            printed += done.stderr
+            result = typed(command, kept.repository.folder)
+            assert result.returncode == 0, command + result.stdout + result.stderr
+            printed += result.stderr
         kept.application.settled(kept.repository.git("rev-parse", "HEAD"))
         return printed
 
@@ -159,8 +161,10 @@ def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, tell):
         values = (f"--from-literal={key}={secrets.token_hex(12)}" for key in keys)
         kept.kubectl("create", "secret", "generic", "redis-auth", *values)
         kept.application.settled(kept.repository.git("rev-parse", "HEAD"))
-        with under_load(kept.deployed, tmp_path, lambda line: tell(f"Git, {line}")) as redis:
-            flows = flowing(redis.log, tell)
+        with under_load(
+            kept.deployed, tmp_path, lambda line: report_metrics(f"Git, {line}")
+        ) as redis:
+            flows = flowing(redis.log, report_metrics)
             assert "replaces one server with three" in follow("sentinel", "change the topology")
             flows("one to three by Git")
             await_failover_armed(kept.deployed)

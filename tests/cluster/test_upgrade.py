@@ -33,12 +33,12 @@ def on(applying: Applying, image: str) -> None:
 
 def says(applying: Applying) -> str:
     """Give what the server that runs says that it is."""
-    told = applying.redis("info", "server")
-    found = re.search(r"^valkey_version:(\S+)", told, re.MULTILINE)
-    if found is not None:
-        return f"valkey/valkey:{found[1]}"
-    found = re.search(r"^redis_version:(\S+)", told, re.MULTILINE)
-    return f"redis:{found[1]}" if found else told
+    info = applying.redis("info", "server")
+    match = re.search(r"^valkey_version:(\S+)", info, re.MULTILINE)
+    if match is not None:
+        return f"valkey/valkey:{match[1]}"
+    match = re.search(r"^redis_version:(\S+)", info, re.MULTILINE)
+    return f"redis:{match[1]}" if match else info
 
 
 def fill(applying: Applying) -> str:
@@ -76,14 +76,14 @@ def test_irreversible_upgrade_keeps_data_and_warns(applying, new):
     on(applying, REDIS_7)
     applying.apply()
     assert says(applying) == REDIS_7
-    kept = fill(applying)
-    assert kept.split()[0] == str(2 * KEYS + 4)
+    expected_digest = fill(applying)
+    assert expected_digest.split()[0] == str(2 * KEYS + 4)
     on(applying, new)
-    told = applying.apply()
-    assert changed(told)["statefulset/redis"] == "change"
-    assert any("cannot be rolled back: redis 7.0.15" in one for one in told["warnings"])
+    report = applying.apply()
+    assert changed(report)["statefulset/redis"] == "change"
+    assert any("cannot be rolled back: redis 7.0.15" in warning for warning in report["warnings"])
     assert says(applying) == new
-    assert digest(applying) == kept
+    assert digest(applying) == expected_digest
     applying.redis("bgrewriteaof")
     on(applying, REDIS_7)
     error = applying.refused()
@@ -96,31 +96,31 @@ def test_irreversible_upgrade_keeps_data_and_warns(applying, new):
 def test_apply_and_start_script_both_reject_a_forbidden_upgrade(applying, old, new):
     on(applying, old)
     applying.apply()
-    kept, pod = fill(applying), applying.get("pod", "redis-0")["metadata"]["uid"]
+    expected_digest, pod = fill(applying), applying.get("pod", "redis-0")["metadata"]["uid"]
     on(applying, new)
     error = applying.refused()
     assert error["code"] == "data.newer_server"
     assert "cannot read data written by" in error["what"]
     assert old in error["do"]
-    shown = applying.run("--dry-run")
-    assert (shown.returncode, "data.newer_server" in shown.stderr) == (11, True)
+    dry_run = applying.run("--dry-run")
+    assert (dry_run.returncode, "data.newer_server" in dry_run.stderr) == (11, True)
     assert applying.get("pod", "redis-0")["metadata"]["uid"] == pod
     assert "error[data.newer_server]" in past_it(applying, new)
     on(applying, old)
     back = applying.apply("--adopt")  # kubectl has written the image
     assert changed(back)["pod/redis-0"] == "replace"
     assert says(applying) == old
-    assert digest(applying) == kept
+    assert digest(applying) == expected_digest
 
 
 def past_it(applying: Applying, image: str) -> str:
     """Give the set another image by hand, and give why the server of that ended."""
     applying.kubectl("set", "image", "statefulset/redis", f"redis={image}")
     for _look in range(LOOKS):  # between the two pods there is none, which ends kubectl wait
-        asked = applying.cluster.try_kubectl(
+        result = applying.cluster.try_kubectl(
             "-n", applying.namespace, "get", "pod", "redis-0", "--output=json"
         )
-        pod = json.loads(asked.stdout) if asked.returncode == 0 else None
+        pod = json.loads(result.stdout) if result.returncode == 0 else None
         if pod is None or pod["spec"]["containers"][0]["image"] != image:
             continue
         for status in pod["status"].get("containerStatuses") or ():

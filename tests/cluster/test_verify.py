@@ -31,8 +31,10 @@ OBJECTS = (
 def running(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
     """Yield a shared deployment without a password. Tests must undo their changes."""
     folder = tmp_path_factory.mktemp("running")
-    with deployments.deployed(cluster, folder, lines="monitoring: {queues: [mails]}\n") as found:
-        yield found
+    with deployments.deployed(
+        cluster, folder, lines="monitoring: {queues: [mails]}\n"
+    ) as deployment:
+        yield deployment
 
 
 @pytest.fixture
@@ -46,23 +48,25 @@ def changed(running: Deployed) -> Iterator[Deployed]:
 @pytest.fixture(scope="module")
 def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
     """Yield a shared, password-protected deployment."""
-    with deployments.deployed(cluster, tmp_path_factory.mktemp("guarded"), password=True) as found:
-        yield found
+    with deployments.deployed(
+        cluster, tmp_path_factory.mktemp("guarded"), password=True
+    ) as deployment:
+        yield deployment
 
 
 def test_a_healthy_deployment_passes_every_check(running):
-    found = running.verify()
-    assert (found.status, found.not_passed) == (0, OPEN), found.checks
+    report = running.verify()
+    assert (report.status, report.not_passed) == (0, OPEN), report.checks
     others = {checks.ON_REQUEST, *checks.WITH_SLOTS, *checks.OF_SENTINELS, "cluster.placement"}
-    assert set(found.checks) == {one.id for one in checks.CHECKS} - others - {
+    assert set(report.checks) == {check.id for check in checks.CHECKS} - others - {
         "quota",
         "cluster.lost_node",
     }
-    assert "its cgroup" in found.seen("memory.room")
-    assert "/proxy/metrics" in found.seen("metrics")
-    assert "redis-0 is Running and Ready" in found.seen("cluster.pod")
+    assert "its cgroup" in report.seen("memory.room")
+    assert "/proxy/metrics" in report.seen("metrics")
+    assert "redis-0 is Running and Ready" in report.seen("cluster.pod")
     pods = running.get("pods")["items"]
-    assert [one["metadata"]["name"] for one in pods] == [POD], "the asking pod is gone"
+    assert [check["metadata"]["name"] for check in pods] == [POD], "the asking pod is gone"
 
 
 @pytest.mark.parametrize(
@@ -71,21 +75,21 @@ def test_a_healthy_deployment_passes_every_check(running):
 )
 @pytest.mark.thorough
 def test_other_servers_of_the_matrix_pass_as_well(cluster, tmp_path, engine):
-    with deployments.deployed(cluster, tmp_path, lines=f"engine: {engine}\n") as found:
-        answer = found.verify("--restart", "--yes")
-        assert (answer.status, answer.not_passed) == (0, OPEN), answer.checks
+    with deployments.deployed(cluster, tmp_path, lines=f"engine: {engine}\n") as deployment:
+        report = deployment.verify("--restart", "--yes")
+        assert (report.status, report.not_passed) == (0, OPEN), report.checks
 
 
 @pytest.mark.thorough
 def test_password_clears_all_warnings_and_is_never_shown(guarded):
-    found = guarded.verify()
-    assert (found.status, found.not_passed) == (0, {}), found.checks
-    shown = json.dumps(found.checks) + found.aside
-    for answer in (guarded.sturdis("verify"), guarded.sturdis("cli", "acl", "whoami")):
-        shown += answer.stdout + answer.stderr
-    assert "a password is required" in shown
-    assert shown.endswith("sturdis\n"), "the user that Sturdis is"
-    assert not [one for one in guarded.passwords if one in shown]
+    report = guarded.verify()
+    assert (report.status, report.not_passed) == (0, {}), report.checks
+    output = json.dumps(report.checks) + report.aside
+    for result in (guarded.sturdis("verify"), guarded.sturdis("cli", "acl", "whoami")):
+        output += result.stdout + result.stderr
+    assert "a password is required" in output
+    assert output.endswith("sturdis\n"), "the user that Sturdis is"
+    assert not [password for password in guarded.passwords if password in output]
 
 
 @pytest.mark.parametrize(
@@ -112,13 +116,13 @@ def test_password_clears_all_warnings_and_is_never_shown(guarded):
 @pytest.mark.thorough
 def test_detects_manual_changes(changed, what, patch, told):
     changed.kubectl("patch", what, "--type=merge", "-p", patch)
-    found = changed.verify()
-    assert found.status == 1
-    assert {check: found.verdict(check) for check in told} == dict.fromkeys(told, "fail")
-    assert {check: part in found.seen(check) for check, part in told.items()} == (
+    report = changed.verify()
+    assert report.status == 1
+    assert {check: report.verdict(check) for check in told} == dict.fromkeys(told, "fail")
+    assert {check: part in report.seen(check) for check, part in told.items()} == (
         dict.fromkeys(told, True)
-    ), found.checks
-    assert "sturdis apply --context" in found.checks["cluster.drift"]["do"]
+    ), report.checks
+    assert "sturdis apply --context" in report.checks["cluster.drift"]["do"]
 
 
 def test_another_start_script_leaves_a_known_defect_open(changed):
@@ -131,9 +135,9 @@ def test_another_start_script_leaves_a_known_defect_open(changed):
 @pytest.mark.thorough
 def test_detects_deleted_objects(changed, what):
     changed.kubectl("delete", what)
-    found = changed.verify()
-    assert found.verdict("cluster.drift") == "fail"
-    assert f"{what} does not exist" in found.seen("cluster.drift")
+    report = changed.verify()
+    assert report.verdict("cluster.drift") == "fail"
+    assert f"{what} does not exist" in report.seen("cluster.drift")
 
 
 @pytest.mark.parametrize(
@@ -148,49 +152,49 @@ def test_detects_deleted_objects(changed, what):
 )
 @pytest.mark.thorough
 def test_detects_drift_from_the_spec(running, line, verdicts):
-    found = running.verify(spec=running.with_spec(**line))
-    assert {check: found.verdict(check) for check in verdicts} == verdicts
-    assert found.status == 1
+    report = running.verify(spec=running.with_spec(**line))
+    assert {check: report.verdict(check) for check in verdicts} == verdicts
+    assert report.status == 1
 
 
 @pytest.mark.thorough
 def test_shows_new_size_of_a_grown_claim(cluster, tmp_path):
-    with deployments.deployed(cluster, tmp_path) as found:
+    with deployments.deployed(cluster, tmp_path) as deployment:
         claim = "persistentvolumeclaim/data-redis-0"
-        wanted = '{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}'
-        found.kubectl("patch", claim, "--type=merge", "-p", wanted)
+        patch = '{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}'
+        deployment.kubectl("patch", claim, "--type=merge", "-p", patch)
         grown = "--for=jsonpath={.status.capacity.storage}=2Gi"
-        found.kubectl("wait", claim, grown, "--timeout=120s")
-        assert found.verify().verdict("cluster.claim") == "warn"
-        larger = found.with_spec(storage="{size: 2Gi}")
-        assert found.verify(spec=larger).verdict("cluster.claim") == "pass"
+        deployment.kubectl("wait", claim, grown, "--timeout=120s")
+        assert deployment.verify().verdict("cluster.claim") == "warn"
+        larger = deployment.with_spec(storage="{size: 2Gi}")
+        assert deployment.verify(spec=larger).verdict("cluster.claim") == "pass"
 
 
 def test_pod_that_cannot_start_is_a_verdict_and_not_an_error(cluster, tmp_path):
     engine = 'engine: {image: "redis:8.0.99"}\n'
-    with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as found:
+    with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as deployment:
         reason = "{.status.containerStatuses[?(@.name=='redis')].state.waiting.reason}"
-        found.kubectl("wait", f"pod/{POD}", "--for=create", "--timeout=60s")
+        deployment.kubectl("wait", f"pod/{POD}", "--for=create", "--timeout=60s")
         pulled = f"--for=jsonpath={reason}=ErrImagePull"
-        found.kubectl("wait", f"pod/{POD}", pulled, "--timeout=120s")
-        answer = found.verify()
-        assert answer.status == 1
-        assert answer.verdict("cluster.pod") == "fail"
-        assert "cannot pull the image redis:8.0.99 for container redis" in answer.seen(
+        deployment.kubectl("wait", f"pod/{POD}", pulled, "--timeout=120s")
+        report = deployment.verify()
+        assert report.status == 1
+        assert report.verdict("cluster.pod") == "fail"
+        assert "cannot pull the image redis:8.0.99 for container redis" in report.seen(
             "cluster.pod"
         )
-        assert (answer.verdict("ping"), answer.verdict("bullmq.job")) == ("unknown", "unknown")
-        assert "nothing is listening on that port in the pod" in answer.seen("ping")
-        assert answer.verdict("cluster.claim") == "pass"
+        assert (report.verdict("ping"), report.verdict("bullmq.job")) == ("unknown", "unknown")
+        assert "nothing is listening on that port in the pod" in report.seen("ping")
+        assert report.verdict("cluster.claim") == "pass"
 
 
 def test_read_only_probes_from_the_server_pod(running):
-    found = running.verify("--read-only")
-    assert found.status == 0
-    assert found.verdict("cluster.address") == "n/a"
+    report = running.verify("--read-only")
+    assert report.status == 0
+    assert report.verdict("cluster.address") == "n/a"
     host = f"redis.{running.namespace}.svc.cluster.local"
-    assert f"own pod, {host} answers: PONG" in found.seen("cluster.address")
-    assert found.verdict("cluster.drift") == "pass"
+    assert f"own pod, {host} answers: PONG" in report.seen("cluster.address")
+    assert report.verdict("cluster.drift") == "pass"
 
 
 def test_removes_probe_pod_of_a_killed_run(running):
@@ -198,7 +202,10 @@ def test_removes_probe_pod_of_a_killed_run(running):
     left = {
         "apiVersion": "v1",
         "kind": "Pod",
-        "metadata": {"name": "left", "labels": dict(one.split("=") for one in labels.split(","))},
+        "metadata": {
+            "name": "left",
+            "labels": dict(label.split("=") for label in labels.split(",")),
+        },
         "spec": cluster_target.confined([{"name": "client", "image": IMAGE, "command": ["true"]}]),
     }
     running.cluster.apply(left, namespace=running.namespace)
@@ -208,7 +215,7 @@ def test_removes_probe_pod_of_a_killed_run(running):
         assert "left" in running.kubectl("get", "pods", "-l", labels, "-o", "name")
         cluster_target.ping_from_new_pod(api, running.spec, IMAGE, host, left_seconds=-60)
     pods = running.get("pods", "-l", labels)["items"]
-    assert [one for one in pods if "deletionTimestamp" not in one["metadata"]] == []
+    assert [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]] == []
 
 
 def test_pod_quota_leaves_the_address_unknown(running):
@@ -231,10 +238,10 @@ def test_pod_quota_leaves_the_address_unknown(running):
 def test_another_namespace_can_be_named(running, tmp_path):
     elsewhere = tmp_path / "elsewhere.yaml"
     elsewhere.write_text(running.file.read_text().replace(running.namespace, "elsewhere"))
-    missed = running.sturdis("cli", "ping", spec=elsewhere)
-    assert (missed.returncode, error_code(missed)) == (18, "cluster.no_pod")
-    answer = running.sturdis("cli", "-n", running.namespace, "ping", spec=elsewhere)
-    assert answer.stdout == "PONG\n"
+    not_found = running.sturdis("cli", "ping", spec=elsewhere)
+    assert (not_found.returncode, error_code(not_found)) == (18, "cluster.no_pod")
+    result = running.sturdis("cli", "-n", running.namespace, "ping", spec=elsewhere)
+    assert result.stdout == "PONG\n"
     wrong = running.sturdis("cli", "-n", "No Such", "ping")
     assert (wrong.returncode, error_code(wrong)) == (2, "usage")
 
@@ -261,10 +268,10 @@ def test_missing_cluster_is_an_error_with_advice(cluster, tmp_path):
 
 def test_reports_server_that_is_not_listening(cluster, tmp_path):
     engine = 'engine: {image: "redis:8.0.99"}\n'
-    with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as found:
+    with deployments.deployed(cluster, tmp_path, lines=engine, ready=False) as deployment:
         running = "--for=jsonpath={.status.containerStatuses[?(@.name=='redis-exporter')].ready}"
-        found.kubectl("wait", f"pod/{POD}", "--for=create", "--timeout=60s")
-        found.kubectl("wait", f"pod/{POD}", f"{running}=true", "--timeout=120s")
-        answer = found.sturdis("cli", "ping")
-        assert (answer.returncode, error_code(answer)) == (18, "cluster.refused")
-        assert "nothing is listening on that port in the pod" in answer.stderr
+        deployment.kubectl("wait", f"pod/{POD}", "--for=create", "--timeout=60s")
+        deployment.kubectl("wait", f"pod/{POD}", f"{running}=true", "--timeout=120s")
+        result = deployment.sturdis("cli", "ping")
+        assert (result.returncode, error_code(result)) == (18, "cluster.refused")
+        assert "nothing is listening on that port in the pod" in result.stderr

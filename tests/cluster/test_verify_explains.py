@@ -24,40 +24,40 @@ pytestmark = pytest.mark.xdist_group("verify explains")
 def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
     """Yield a shared deployment whose Secret no longer matches the server's password."""
     folder = tmp_path_factory.mktemp("guarded")
-    with deployments.deployed(cluster, folder, password=True) as found:
+    with deployments.deployed(cluster, folder, password=True) as deployment:
         other = base64.b64encode(secrets.token_hex(12).encode()).decode()
         patch = json.dumps({"data": {"sturdis-password": other}})
         file = folder / "patch"
         file.write_text(patch)
-        found.kubectl("patch", "secret", SECRET, "--type=merge", "--patch-file", str(file))
-        yield found
+        deployment.kubectl("patch", "secret", SECRET, "--type=merge", "--patch-file", str(file))
+        yield deployment
 
 
 def test_reports_changed_secret_with_its_key(guarded):
-    answer = guarded.sturdis("cli", "ping", env=os.environ | {"REDISCLI_AUTH": "does not count"})
-    assert (answer.returncode, error_code(answer)) == (14, "access.denied")
-    assert f"secret/{SECRET}" in answer.stderr
-    assert "sturdis-password" in answer.stderr
+    result = guarded.sturdis("cli", "ping", env=os.environ | {"REDISCLI_AUTH": "does not count"})
+    assert (result.returncode, error_code(result)) == (14, "access.denied")
+    assert f"secret/{SECRET}" in result.stderr
+    assert "sturdis-password" in result.stderr
     context, namespace = guarded.cluster.context, guarded.namespace
-    assert f"kubectl --context {context} -n {namespace} delete pod {POD}" in answer.stderr
-    assert "unix:" not in answer.stderr
-    assert "REDISCLI_AUTH" not in answer.stderr
+    assert f"kubectl --context {context} -n {namespace} delete pod {POD}" in result.stderr
+    assert "unix:" not in result.stderr
+    assert "REDISCLI_AUTH" not in result.stderr
 
 
 def test_checks_blocked_by_a_wrong_password_name_the_pod(guarded):
-    found = guarded.verify()
-    assert found.verdict("ping") == "unknown"
-    assert f"secret/{SECRET}" in found.seen("ping")
-    assert "unix:" not in json.dumps(found.checks)
+    report = guarded.verify()
+    assert report.verdict("ping") == "unknown"
+    assert f"secret/{SECRET}" in report.seen("ping")
+    assert "unix:" not in json.dumps(report.checks)
 
 
 def test_rejection_blames_the_given_password(guarded, tmp_path):
     file = tmp_path / "password"
     file.write_text("wrong")
     file.chmod(0o600)
-    answer = guarded.sturdis("cli", "--password-file", str(file), "ping")
-    assert (answer.returncode, error_code(answer)) == (14, "access.denied")
-    assert "rejected the password for the user sturdis" in answer.stderr
+    result = guarded.sturdis("cli", "--password-file", str(file), "ping")
+    assert (result.returncode, error_code(result)) == (14, "access.denied")
+    assert "rejected the password for the user sturdis" in result.stderr
     file.write_text(guarded.passwords[2])
     assert guarded.sturdis("cli", "--password-file", str(file), "ping").stdout == "PONG\n"
 
@@ -66,22 +66,22 @@ def test_finds_secret_not_named_in_the_spec(guarded):
     lines = guarded.file.read_text().splitlines(keepends=True)
     other = guarded.file.with_name("open.yaml")
     other.write_text("".join(line for line in lines if not line.startswith("access:")))
-    answer = guarded.sturdis("cli", "ping", spec=other)
-    assert (answer.returncode, error_code(answer)) == (14, "access.denied")
-    assert f"secret/{SECRET}" in answer.stderr
+    result = guarded.sturdis("cli", "ping", spec=other)
+    assert (result.returncode, error_code(result)) == (14, "access.denied")
+    assert f"secret/{SECRET}" in result.stderr
 
 
 def test_never_suggests_apply_for_another_namespace(guarded, tmp_path):
     elsewhere = tmp_path / "elsewhere.yaml"
     text = guarded.file.read_text().replace(guarded.namespace, "elsewhere")
     elsewhere.write_text(text.replace("limit: 128Mi", "limit: 256Mi"))
-    found = guarded.verify("-n", guarded.namespace, spec=elsewhere)
+    report = guarded.verify("-n", guarded.namespace, spec=elsewhere)
     context = guarded.cluster.context
     apply = f"sturdis apply --context {context} -n {guarded.namespace} --spec {elsewhere}"
-    assert commands_in(found.checks["cluster.drift"]["do"]) == [apply]
-    asked = guarded.sturdis("verify", "-n", guarded.namespace, "--restart", spec=elsewhere)
-    again = f"sturdis verify --context {context} -n {guarded.namespace} --spec {elsewhere}"
-    assert f"{again} --restart --yes" in asked.stderr
+    assert commands_in(report.checks["cluster.drift"]["do"]) == [apply]
+    result = guarded.sturdis("verify", "-n", guarded.namespace, "--restart", spec=elsewhere)
+    command = f"sturdis verify --context {context} -n {guarded.namespace} --spec {elsewhere}"
+    assert f"{command} --restart --yes" in result.stderr
 
 
 def test_works_with_a_long_tmpdir(guarded, tmp_path):
@@ -91,8 +91,8 @@ def test_works_with_a_long_tmpdir(guarded, tmp_path):
     file.write_text(guarded.passwords[2])
     file.chmod(0o600)
     env = os.environ | {"TMPDIR": str(folder)}
-    answer = guarded.sturdis("cli", "--password-file", str(file), "ping", env=env)
-    assert (answer.stdout, answer.stderr) == ("PONG\n", "")
+    result = guarded.sturdis("cli", "--password-file", str(file), "ping", env=env)
+    assert (result.stdout, result.stderr) == ("PONG\n", "")
     assert list(folder.iterdir()) == []
 
 
@@ -101,9 +101,9 @@ DOCUMENT = Path(__file__).parents[2] / "docs" / "kubernetes.md"
 
 def documented(namespace: str, kubectl: str) -> str:
     """Return the documented commands that create the Secret, adapted to `namespace`."""
-    found = re.search(r"```sh\n(kubectl apply .*?)```", DOCUMENT.read_text(), re.DOTALL)
-    assert found, "docs/kubernetes.md does not say how the Secret is made"
-    return found[1].replace("-n redis ", f"-n {namespace} ").replace("kubectl ", f"{kubectl} ")
+    match = re.search(r"```sh\n(kubectl apply .*?)```", DOCUMENT.read_text(), re.DOTALL)
+    assert match, "docs/kubernetes.md does not say how the Secret is made"
+    return match[1].replace("-n redis ", f"-n {namespace} ").replace("kubectl ", f"{kubectl} ")
 
 
 def test_documented_password_setup_passes(cluster, tmp_path):
@@ -116,10 +116,10 @@ def test_documented_password_setup_passes(cluster, tmp_path):
         kubectl = f"{cluster.program} --context {cluster.context}"
         subprocess.run(["sh", "-ec", documented(name, kubectl)], cwd=tmp_path, check=True)
         applying.apply()
-        where = ("--context", cluster.context, "--spec", str(spec))
-        answer = sturdis("verify", *where, "--json", timeout=300)
-        checks = {one["id"]: one for one in json.loads(answer.stdout)["checks"]}
-        assert answer.returncode == 0, checks
+        target_args = ("--context", cluster.context, "--spec", str(spec))
+        result = sturdis("verify", *target_args, "--json", timeout=300)
+        checks = {check["id"]: check for check in json.loads(result.stdout)["checks"]}
+        assert result.returncode == 0, checks
         assert "not created by Sturdis" not in checks["cluster.drift"]["seen"]
 
 
@@ -127,9 +127,9 @@ def test_foreign_namespace_causes_no_drift(cluster, namespace, tmp_path):
     applying = Applying(cluster, namespace, tmp_path)
     spec = applying.spec()
     applying.apply()
-    answer = sturdis(
+    result = sturdis(
         "verify", "--context", cluster.context, "--spec", str(spec), "--json", timeout=300
     )
-    checks = {one["id"]: one for one in json.loads(answer.stdout)["checks"]}
-    assert answer.returncode == 0, checks
+    checks = {check["id"]: check for check in json.loads(result.stdout)["checks"]}
+    assert result.returncode == 0, checks
     assert f"namespace/{namespace}: not created by Sturdis" in checks["cluster.drift"]["seen"]

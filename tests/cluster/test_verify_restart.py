@@ -20,8 +20,8 @@ def running(
     request: pytest.FixtureRequest, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Deployed]:
     folder = tmp_path_factory.mktemp("running")
-    with deployments.deployed(cluster, folder, password=request.param) as found:
-        yield found
+    with deployments.deployed(cluster, folder, password=request.param) as deployment:
+        yield deployment
 
 
 def uid(running: Deployed) -> str:
@@ -32,10 +32,10 @@ def uid(running: Deployed) -> str:
 def test_deleted_pod_keeps_data_and_downtime_is_reported(running):
     before = uid(running)
     assert running.sturdis("cli", "set", "mine", "1").stdout == "OK\n"
-    found = running.verify("--restart", "--yes")
-    assert found.verdict(CHECK) == "pass"
-    assert "survived. The server was down for" in found.seen(CHECK)
-    assert "Delete the pod" in found.aside, "the plan"
+    report = running.verify("--restart", "--yes")
+    assert report.verdict(CHECK) == "pass"
+    assert "survived. The server was down for" in report.seen(CHECK)
+    assert "Delete the pod" in report.aside, "the plan"
     assert uid(running) != before
     assert running.sturdis("cli", "get", "mine").stdout == "1\n"
     assert running.sturdis("cli", "keys", "sturdis:verify*").stdout.strip() == ""
@@ -43,18 +43,18 @@ def test_deleted_pod_keeps_data_and_downtime_is_reported(running):
 
 def test_deleting_the_pod_requires_confirmation(running):
     before = uid(running)
-    answer = running.sturdis("verify", "--restart")
-    assert answer.returncode == 2
-    told = answer.stderr[answer.stderr.index("error[") :]
-    assert error_code(subprocess.CompletedProcess([], 2, "", told)) == "usage.not_agreed"
-    assert f"--context {running.cluster.context}" in told
+    result = running.sturdis("verify", "--restart")
+    assert result.returncode == 2
+    error_text = result.stderr[result.stderr.index("error[") :]
+    assert error_code(subprocess.CompletedProcess([], 2, "", error_text)) == "usage.not_agreed"
+    assert f"--context {running.cluster.context}" in error_text
     assert uid(running) == before
 
 
 def test_with_read_only_no_pod_is_deleted(running):
     before = uid(running)
-    found = running.verify("--restart", "--yes", "--read-only")
-    assert found.verdict(CHECK) == "unknown"
+    report = running.verify("--restart", "--yes", "--read-only")
+    assert report.verdict(CHECK) == "unknown"
     assert uid(running) == before
 
 
@@ -63,6 +63,6 @@ def test_warns_of_an_earlier_exit_with_its_reason(running):
     restarted = "--for=jsonpath={.status.containerStatuses[?(@.name=='redis')].restartCount}=1"
     running.kubectl("wait", f"pod/{POD}", restarted, "--timeout=60s")
     running.kubectl("wait", f"pod/{POD}", "--for=condition=Ready", "--timeout=60s")
-    found = running.verify()
-    assert found.verdict("cluster.pod") == "warn"
-    assert "Container redis was restarted once, most recently after" in found.seen("cluster.pod")
+    report = running.verify()
+    assert report.verdict("cluster.pod") == "warn"
+    assert "Container redis was restarted once, most recently after" in report.seen("cluster.pod")

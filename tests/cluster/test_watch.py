@@ -39,8 +39,8 @@ def test_reports_queue_without_workers_with_a_pod_command(cluster, tmp_path):
         deployed.kubectl("create", "secret", "generic", "urls", notify)
         deployed.kubectl("rollout", "status", WATCH, "--timeout=180s")
         for command in waiting("mails", 1):
-            words = ("--target", "redis://sturdis@redis", *map(str, command))
-            deployed.kubectl("exec", WATCH, "--", "sturdis", "cli", *words)
+            args = ("--target", "redis://sturdis@redis", *map(str, command))
+            deployed.kubectl("exec", WATCH, "--", "sturdis", "cli", *args)
         wait_until(
             lambda: "workers.none" in deployed.kubectl("logs", WATCH), "the message", every=1
         )
@@ -55,21 +55,21 @@ def test_reports_queue_without_workers_with_a_pod_command(cluster, tmp_path):
 @pytest.mark.xdist_group("archive")
 @pytest.mark.thorough
 def test_printed_undo_works_and_keeps_new_ids(cluster, bucket, tmp_path):
-    watched = "monitoring: {watch: {secret: urls, every: 3s}}\n"
-    with archived(cluster, bucket, tmp_path, watched, PODS[:1]) as deployed:
+    watch_config = "monitoring: {watch: {secret: urls, every: 3s}}\n"
+    with archived(cluster, bucket, tmp_path, watch_config, PODS[:1]) as deployed:
         notify = "--from-literal=STURDIS_NOTIFY=http://127.0.0.1:8099/"
         deployed.kubectl("create", "secret", "generic", "urls", notify)
         deployed.kubectl("rollout", "status", WATCH, "--timeout=180s")
         await_archiver(deployed)
 
-        def printed(pattern):
+        def search_logs(pattern):
             return re.search(pattern, deployed.kubectl("logs", WATCH))
 
         write(deployed, *waiting("mails", 20))
-        wait_until(lambda: printed("workers.none"), "the watcher has seen the jobs", every=1)
+        wait_until(lambda: search_logs("workers.none"), "the watcher has seen the jobs", every=1)
         write(deployed, ("FLUSHALL",))
-        wait_until(lambda: printed("sturdis restore .*"), "the message", every=1)
-        undo = printed("sturdis restore .*")[0]
+        wait_until(lambda: search_logs("sturdis restore .*"), "the message", every=1)
+        undo = search_logs("sturdis restore .*")[0]
         write(deployed, *add_jobs("mails", 1))  # it takes the id of a lost job
 
         # The reader has the spec at hand, and the cluster as the current context.
@@ -79,12 +79,12 @@ def test_printed_undo_works_and_keeps_new_ids(cluster, bucket, tmp_path):
         kubeconfig.write_text(cluster.kubectl("config", "view", "--minify", "--flatten"))
         environ = with_sturdis() | {"KUBECONFIG": str(kubeconfig)}
 
-        def type_in(command):
+        def run_shell(command):
             return subprocess.check_output(["sh", "-c", command], cwd=folder, env=environ)
 
-        result = json.loads(type_in(f"{undo} --yes --json"))
+        result = json.loads(run_shell(f"{undo} --yes --json"))
         assert call(deployed, ("LLEN", "bull:mails:wait")) == 21
         renamed = json.loads(Path(result["new_ids_file"]).read_text())
         assert renamed["id"] == "1"
         assert call(deployed, ("EXISTS", f"bull:mails:{renamed['new_id']}"))
-        type_in(printed("kubectl .* -- sturdis cli .*")[0])
+        run_shell(search_logs("kubectl .* -- sturdis cli .*")[0])

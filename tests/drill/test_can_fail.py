@@ -21,32 +21,32 @@ from tests.support import drills
 
 DRILLS = scenario_files.shipped()
 FIGURES = [
-    pytest.param(one, name, id=f"{one.name}-{name}")
-    for one in DRILLS
-    for name in one.expect.figures
+    pytest.param(scenario, name, id=f"{scenario.name}-{name}")
+    for scenario in DRILLS
+    for name in scenario.expect.figures
 ]
 
 
 def met(expectation: Expectation) -> float:
     """Give a figure that is as expected."""
     limits = (expectation.equals, expectation.at_least, expectation.at_most)
-    return next(one for one in limits if one is not None)
+    return next(limit for limit in limits if limit is not None)
 
 
 def missed(expectation: Expectation) -> float:
     """Give a count or a time, so not less than 0, that is not as expected."""
     tried = (met(expectation) + 1, met(expectation) / 2)
-    return next(one for one in tried if not expectation.holds(one))
+    return next(value for value in tried if not expectation.is_satisfied_by(value))
 
 
-def concluded(scenario: Scenario, ran: RunResult, left: drills.Drill | None = None) -> Verdict:
-    return verdict.conclude(scenario, left.events if left else (), ran).verdict
+def concluded(scenario: Scenario, result: RunResult, left: drills.Drill | None = None) -> Verdict:
+    return verdict.conclude(scenario, left.events if left else (), result).verdict
 
 
 @pytest.mark.parametrize(("scenario", "name"), FIGURES)
 def test_unexpected_figure_fails_the_drill(scenario, name):
     expected = scenario.expect.figures
-    fine: dict[str, float | None] = {one: met(what) for one, what in expected.items()}
+    fine: dict[str, float | None] = {metric: met(what) for metric, what in expected.items()}
     assert concluded(scenario, RunResult(None, fine)) is Verdict.PASS
     broken = fine | {name: missed(expected[name])}
     # Where the fault had no effect, nothing is known of what it would have cost.
@@ -77,10 +77,12 @@ WORSE: Mapping[AllowedLoss, drills.Drill] = {
 """What a drill may lose to the run that lost more than that."""
 
 
-@pytest.mark.parametrize("scenario", [one for one in DRILLS if one.load], ids=lambda one: one.name)
+@pytest.mark.parametrize(
+    "scenario", [metric for metric in DRILLS if metric.load], ids=lambda metric: metric.name
+)
 def test_disallowed_loss_fails_the_drill(scenario):
     fine: dict[str, float | None] = {
-        one: met(what) for one, what in scenario.expect.figures.items()
+        metric: met(what) for metric, what in scenario.expect.figures.items()
     }
     for left in (unexcused(), WORSE[scenario.expect.lost]):
         assert concluded(scenario, RunResult(left.survey, fine), left) is Verdict.FAIL
@@ -98,11 +100,11 @@ def counted(of: type) -> Iterator[str]:
     `figures` gives that is no constant.
     """
     for method in (node for node in ast.walk(tree_of(of)) if isinstance(node, ast.FunctionDef)):
-        words = [str(one.value) for one in ast.walk(method) if isinstance(one, ast.Constant)]
+        literals = [str(node.value) for node in ast.walk(method) if isinstance(node, ast.Constant)]
         for node in ast.walk(method):
             if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Subscript):
                 key = node.target.slice
-                yield from [str(key.value)] if isinstance(key, ast.Constant) else words
+                yield from [str(key.value)] if isinstance(key, ast.Constant) else literals
             if isinstance(node, ast.Dict) and method.name == "figures":
                 pairs = zip(node.keys, node.values, strict=True)
                 yield from (
@@ -119,7 +121,9 @@ def test_every_expected_figure_is_counted(scenario, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", [one for one in DRILLS if one.load], ids=lambda one: one.name)
+@pytest.mark.parametrize(
+    "scenario", [metric for metric in DRILLS if metric.load], ids=lambda metric: metric.name
+)
 def test_fault_and_ledger_figures_have_distinct_names(scenario):
     assert not of_the_fault(scenario) & of_the_ledger(), "the ledger's would be judged instead"
 
@@ -127,7 +131,7 @@ def test_fault_and_ledger_figures_have_distinct_names(scenario):
 def of_the_fault(scenario: Scenario) -> set[str]:
     options = type(scenario.fault)
     kind = FAULTS.get(options) or cluster_faults.FAULTS[options]
-    makers = [one for one in kind.__mro__ if one is not object]
+    makers = [base for base in kind.__mro__ if base is not object]
     if isinstance(scenario.fault, MemoryFull):
         makers.append(memory.FullMemory)
     return {figure for maker in makers for figure in counted(maker)}

@@ -42,7 +42,7 @@ ENDS_WITHIN = 300
 
 EXIT_STATUS = {"pass": 0, "fail": 1, "unknown": 3}
 
-DRILLS = [one.name for one in batches.local() if one.name not in ELSEWHERE]
+DRILLS = [scenario.name for scenario in batches.local() if scenario.name not in ELSEWHERE]
 
 IN_CI = ("bit-flip", "disk-full", "failover", "partition", "power-cut", "spotahome-297")
 
@@ -141,12 +141,12 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
         for row in rows(drill)
     ],
 )  # fmt: skip
-def test_each_fault_stays_within_its_allowed_loss(drill, row, tmp_path, tell):
+def test_each_fault_stays_within_its_allowed_loss(drill, row, tmp_path, report_metrics):
     result = run(drill, row, tmp_path)
     if not tiers.lacks("proc"):
         wait_until(lambda: not running_in(tmp_path), "all that the drill started has ended")
     why = [f"{reason['verdict']}: {reason['what']}" for reason in result["reasons"]]
-    tell([f"seed {result['seed']}: {reason}" for reason in why[:2]])
+    report_metrics([f"seed {result['seed']}: {reason}" for reason in why[:2]])
     if result["verdict"] == "unknown" and not tiers.REQUIRED:
         pytest.skip(why[0])
     assert result["verdict"] == "pass", "\n".join(why)

@@ -21,8 +21,11 @@ def setting(server: Server, name: str) -> str:
 
 @pytest.mark.parametrize("server", SERVERS)
 def test_default_table_covers_every_deployment_setting(server, tmp_path):
-    place = redis_conf.ServerSetup("/data", LOOPBACK, 6379)
-    ours = {one.name: " ".join(one.arguments) for one in redis_conf.directives(Spec(), place)}
+    setup = redis_conf.ServerSetup("/data", LOOPBACK, 6379)
+    ours = {
+        directive.name: " ".join(directive.arguments)
+        for directive in redis_conf.directives(Spec(), setup)
+    }
     with start_server(tmp_path, server=server) as bare:
         for name in ours.keys() - OF_THE_PLACE - {"save", "appendonly"}:  # which the tests set
             assert SERVER_DEFAULTS.get(name, ours[name]) == setting(bare, name), name
@@ -30,9 +33,9 @@ def test_default_table_covers_every_deployment_setting(server, tmp_path):
 
 @pytest.mark.parametrize("server", SERVERS)
 def test_default_table_matches_an_unconfigured_server(server, tmp_path):
-    asked = {name: SERVER_DEFAULTS[name] for name in ("save", "appendonly")}
-    words = [word for name, value in asked.items() for word in (f"--{name}", value)]
-    with start_server(tmp_path, *words, server=server) as bare:
+    requested = {name: SERVER_DEFAULTS[name] for name in ("save", "appendonly")}
+    args = [word for name, value in requested.items() for word in (f"--{name}", value)]
+    with start_server(tmp_path, *args, server=server) as bare:
         for name, value in SERVER_DEFAULTS.items():
             assert setting(bare, name) == value
 

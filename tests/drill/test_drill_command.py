@@ -44,10 +44,10 @@ rounds: 1
 
 def test_passing_drill_is_stored_and_reported_in_every_format(tmp_path):
     modules = [] if tiers.lacks("node") else ["--modules", str(tiers.ROOT / "examples/bullmq")]
-    ran = drill("run", "kill-9", *SHORT, *modules)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    result = drill("run", "kill-9", *SHORT, *modules)
+    assert result.returncode == 0, result.stdout + result.stderr
     head = r"pass: kill-9 \(valkey 9\.1\.2, (BullMQ \d+\.\d+\.\d+, )?seed 1, 1 round, "
-    assert re.match(head, ran.stdout)
+    assert re.match(head, result.stdout)
     (folder,) = runs()
     assert folder.name.endswith("Z-kill-9-1")
     assert not (folder / store.RIG).exists()  # what passed needs no data
@@ -55,10 +55,13 @@ def test_passing_drill_is_stored_and_reported_in_every_format(tmp_path):
     text = drill("report").stdout
     assert text.startswith("Drill kill-9 passed\n  - pass: ")
     assert "\n  sturdis drill run kill-9 --server embedded" in text
-    told = json.loads(drill("report", folder.name[:15], "--json").stdout)
+    report = json.loads(drill("report", folder.name[:15], "--json").stdout)
     events = load_log.read(folder)
-    assert told["verdict"] == "pass"
-    assert sum(one["acknowledged"] for one in told["buckets"]) == told["figures"]["acknowledged"]
+    assert report["verdict"] == "pass"
+    assert (
+        sum(bucket["acknowledged"] for bucket in report["buckets"])
+        == report["figures"]["acknowledged"]
+    )
     parts = [event.part.value for event in events if isinstance(event, Phase)]
     assert parts == ["steady", "load", "fault", "undo", "recovery", "settle", "survey"]
     page = tmp_path / "report.html"
@@ -78,35 +81,35 @@ def test_several_drills_print_a_table_and_exit_with_the_worst_status(tmp_path):
     (tmp_path / "lacks.yaml").write_text(lacks)
     files = [
         written(tmp_path, QUICK),
-        *(str(tmp_path / f"{one}.yaml") for one in ("fails", "lacks")),
+        *(str(tmp_path / f"{name}.yaml") for name in ("fails", "lacks")),
     ]
-    ran = drill("run", *files, *SHORT)
-    assert ran.returncode == 1, ran.stdout + ran.stderr
-    assert "kills 1, but expected at least 99" in ran.stdout
-    assert "node: not supported on this kind of server" in ran.stdout
-    assert ran.stdout.endswith("3 drills: 1 pass, 1 unknown, 1 fail\n")
+    result = drill("run", *files, *SHORT)
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert "kills 1, but expected at least 99" in result.stdout
+    assert "node: not supported on this kind of server" in result.stdout
+    assert result.stdout.endswith("3 drills: 1 pass, 1 unknown, 1 fail\n")
     rigs = [path.name for path in runs() if (path / store.RIG).exists()]
     assert len(rigs) == 1  # of the one that failed: nothing was made for the one that lacks
     assert "fails" in rigs[0]
 
 
 def test_unknown_alone_gives_its_own_exit_status_also_as_json(tmp_path):
-    ran = drill("run", written(tmp_path, QUICK.replace("[kill, restart]", "[node]")), "--json")
-    assert ran.returncode == 3
-    (told,) = json.loads(ran.stdout)["runs"]
-    assert told["verdict"] == "unknown"
-    assert told["again"].startswith("sturdis drill run ")
+    result = drill("run", written(tmp_path, QUICK.replace("[kill, restart]", "[node]")), "--json")
+    assert result.returncode == 3
+    (report,) = json.loads(result.stdout)["runs"]
+    assert report["verdict"] == "unknown"
+    assert report["again"].startswith("sturdis drill run ")
 
 
 @pytest.mark.slow
 def test_injects_no_fault_without_a_steady_state(tmp_path):
     never = "load: {rate: 1}\nsteady: {acknowledged: 1000000, within: 0.1}\n"
     text = QUICK.replace("load: null\n", never)
-    ran = drill("run", written(tmp_path, text), "--seed", "1", "--server", "embedded")
-    assert ran.returncode == 3, ran.stdout + ran.stderr
-    assert "did not reach a steady state within 0.1s: " in ran.stdout
+    result = drill("run", written(tmp_path, text), "--seed", "1", "--server", "embedded")
+    assert result.returncode == 3, result.stdout + result.stderr
+    assert "did not reach a steady state within 0.1s: " in result.stdout
     (folder,) = runs()
-    parts = [one.part for one in load_log.read(folder) if isinstance(one, Phase)]
+    parts = [event.part for event in load_log.read(folder) if isinstance(event, Phase)]
     assert parts == [PhaseName.STEADY]
 
 
@@ -114,9 +117,9 @@ def test_injects_no_fault_without_a_steady_state(tmp_path):
 def test_fails_with_too_few_adds_after_the_fault(tmp_path):
     rare = "load: {rate: 20}\nsteady: {again: 1000}\nserves_again_within: 1\n"
     text = QUICK.replace("load: null\n", rare)
-    ran = drill("run", written(tmp_path, text), *SHORT)
-    assert ran.returncode == 1, ran.stdout + ran.stderr
-    assert "of 1000 new jobs were acknowledged within 1s after fault 1 was undone" in ran.stdout
+    result = drill("run", written(tmp_path, text), *SHORT)
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert "of 1000 new jobs were acknowledged within 1s after fault 1 was undone" in result.stdout
 
 
 def begun(folder: Path) -> tuple[subprocess.Popen[str], Path]:
@@ -128,8 +131,10 @@ def begun(folder: Path) -> tuple[subprocess.Popen[str], Path]:
 
     def hangs() -> bool:
         assert process.poll() is None, process.communicate()
-        told = [event for run in runs() for event in load_log.read(run)]
-        return any(isinstance(event, Phase) and event.part is PhaseName.FAULT for event in told)
+        logged_events = [event for run in runs() for event in load_log.read(run)]
+        return any(
+            isinstance(event, Phase) and event.part is PhaseName.FAULT for event in logged_events
+        )
 
     wait_until(hangs, "the drill's server hangs", seconds=60)
     return process, runs()[-1]
@@ -138,7 +143,7 @@ def begun(folder: Path) -> tuple[subprocess.Popen[str], Path]:
 def servers(run: Path) -> list[EndProcess | ResumeProcess]:
     """Give what the journal says is still running, or stopped."""
     left = undo.still_open((run / journal.NAME).read_bytes())
-    return [one.step for one in left if isinstance(one.step, EndProcess | ResumeProcess)]
+    return [entry.step for entry in left if isinstance(entry.step, EndProcess | ResumeProcess)]
 
 
 def lives(step: EndProcess | ResumeProcess) -> bool:
@@ -182,12 +187,12 @@ def test_undo_command_cleans_up_a_killed_drill(tmp_path):
     os.killpg(process.pid, signal.SIGKILL)
     process.communicate()
     assert any(map(lives, left))  # it is stopped, and heard nothing of our end
-    refused = drill("run", "kill-9", *SHORT)
-    assert (error_code(refused), refused.returncode) == ("drill.left_behind", 16)
+    result = drill("run", "kill-9", *SHORT)
+    assert (error_code(result), result.returncode) == ("drill.left_behind", 16)
     undone = drill("undo", "--json")
     assert undone.returncode == 0, undone.stdout
     assert {"end process", "resume process"} <= {
-        one["step"] for one in json.loads(undone.stdout)["undone"]
+        entry["step"] for entry in json.loads(undone.stdout)["undone"]
     }
     assert not any(map(lives, left))
     assert drill("undo").stdout == "Nothing to undo.\n"
@@ -222,31 +227,31 @@ def test_undo_command_cleans_up_a_killed_drill(tmp_path):
     ],
 )  # fmt: skip
 def test_rejects_unrunnable_drill_without_changes(arguments, code, says):
-    refused = drill("run", *arguments)
-    assert error_code(refused) == code, refused.stderr
-    assert says in refused.stderr
+    result = drill("run", *arguments)
+    assert error_code(result) == code, result.stderr
+    assert says in result.stderr
     assert runs() == []
 
 
 def test_reports_line_of_an_error_in_the_drill_file(tmp_path):
-    refused = drill("run", written(tmp_path, QUICK.replace("rounds", "ronds")))
-    assert error_code(refused) == "drill.invalid"
-    assert 'line 8: unknown key "ronds"; did you mean "rounds"?' in refused.stderr
+    result = drill("run", written(tmp_path, QUICK.replace("rounds", "ronds")))
+    assert error_code(result) == "drill.invalid"
+    assert 'line 8: unknown key "ronds"; did you mean "rounds"?' in result.stderr
 
 
 def test_unmarked_up_is_refused_and_keeps_running(tmp_path):
     with running("--ephemeral", "--server", "embedded") as up:
         before = up.server_pid
-        refused = drill("run", "kill-9", "--target", up.url)
-        assert error_code(refused) == "drill.not_marked"
-        assert "sturdis up --drills" in refused.stderr
+        result = drill("run", "kill-9", "--target", up.url)
+        assert error_code(result) == "drill.not_marked"
+        assert "sturdis up --drills" in result.stderr
         assert up.server_pid == before
 
 
 def test_list_shows_missing_capabilities(tmp_path):
     bare = os.environ | {"PATH": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
-    told = json.loads(drill("list", "--json", "--server", "embedded", env=bare).stdout)["drills"]
-    by_name = {one["name"]: one for one in told}
+    report = json.loads(drill("list", "--json", "--server", "embedded", env=bare).stdout)["drills"]
+    by_name = {entry["name"]: entry for entry in report}
     assert by_name["kill-9"]["lacking"] == []
     reason = "requires Linux" if tiers.missing("proc") else "cc"
     assert any(reason in why for why in by_name["power-cut"]["lacking"])
@@ -256,28 +261,28 @@ def test_list_shows_missing_capabilities(tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("mounts")
 def test_non_root_user_lacks_the_disk_capability():
-    answer = sturdis_of_an_ordinary_user("drill", "list", "--json", "--server", "embedded")
-    by_name = {one["name"]: one["lacking"] for one in json.loads(answer.stdout)["drills"]}
+    result = sturdis_of_an_ordinary_user("drill", "list", "--json", "--server", "embedded")
+    by_name = {entry["name"]: entry["lacking"] for entry in json.loads(result.stdout)["drills"]}
     assert by_name["disk-full"] == ["small disk: mounting a disk requires root"]
     assert by_name["kill-9"] == []
 
 
 def test_node_load_requires_node(tmp_path):
     bare = os.environ | {"PATH": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
-    refused = drill("run", "kill-9", "--modules", str(tiers.ROOT / "examples/bullmq"), env=bare)
-    assert error_code(refused) == "drill.load_failed"
-    assert "node is not on the PATH" in refused.stderr
+    result = drill("run", "kill-9", "--modules", str(tiers.ROOT / "examples/bullmq"), env=bare)
+    assert error_code(result) == "drill.load_failed"
+    assert "node is not on the PATH" in result.stderr
     assert runs() == []
 
 
 def test_without_a_compiler_a_drill_that_needs_one_is_unknown(tmp_path):
     bare = os.environ | {"PATH": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
-    ran = drill("run", "power-cut", *SHORT, env=bare)
-    assert ran.returncode == 3, ran.stderr
-    assert "preload" in ran.stdout
+    result = drill("run", "power-cut", *SHORT, env=bare)
+    assert result.returncode == 3, result.stderr
+    assert "preload" in result.stdout
 
 
 @pytest.mark.parametrize("name", [[], ["2026"]])
 def test_report_without_runs_says_so(name):
-    refused = drill("report", *name)
-    assert (error_code(refused), refused.returncode) == ("drill.no_run", 16)
+    result = drill("report", *name)
+    assert (error_code(result), result.returncode) == ("drill.no_run", 16)

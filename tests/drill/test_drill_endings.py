@@ -62,7 +62,7 @@ def test_teardown_error_hides_no_failure(kills, verdict, tmp_path):
 
 def test_repair_timeout_is_not_a_finding(tmp_path):
     with faulty(tmp_path, Kill(), "embedded") as fault:
-        fault.rig.end_all()
+        fault.rig.kill_process_group()
         with pytest.raises(DrillError) as slow:
             fault.repair(1, seconds=0.01)
         assert slow.value.code == "drill.lacking"
@@ -81,8 +81,8 @@ def test_bug_is_not_recorded_as_an_interruption(tmp_path):
     path.write_text(KILLS % 1)
     with pytest.raises(ZeroDivisionError):
         drill_run.run_drills([str(path)], Choices(server="embedded"), seed=1, notify=break_down)
-    told = drill_run.report_drill()
-    assert [one.what for one in told.run.reasons] == [
+    report = drill_run.report_drill()
+    assert [reason.what for reason in report.run.reasons] == [
         "the drill stopped because of a bug in Sturdis"
     ]
-    assert not (Path(told.folder) / "run.json.new").exists()
+    assert not (Path(report.folder) / "run.json.new").exists()

@@ -33,8 +33,8 @@ def contents(folder: Path) -> dict[str, bytes]:
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_every_record_of_a_run_has_version_1():
-    ran = drill("run", "kill-9", "--rounds", "1", "--server", "embedded", "--seed", "1")
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    result = drill("run", "kill-9", "--rounds", "1", "--server", "embedded", "--seed", "1")
+    assert result.returncode == 0, result.stdout + result.stderr
     (folder,) = runs()
     for pattern in (*REPORTED, journal.NAME):
         records = [record for path in folder.glob(pattern) for record in objects(path)]
@@ -47,10 +47,10 @@ def test_a_newer_run_is_refused_and_the_others_are_still_reported(pattern):
     older, newer = stored_run("01"), stored_run("02")
     path = next(newer.glob(pattern))
     path.write_bytes(NEWER)
-    with pytest.raises(FormatError) as refused:
+    with pytest.raises(FormatError) as exc_info:
         run.report_drill()
-    assert str(path) in refused.value.what
-    assert refused.value.do.endswith(f"sturdis drill report {older.name}")
+    assert str(path) in exc_info.value.what
+    assert exc_info.value.do.endswith(f"sturdis drill report {older.name}")
     assert run.report_drill(older.name).account
 
 
@@ -68,17 +68,17 @@ def test_a_newer_run_is_never_pruned():
 
 
 def test_a_newer_journal_is_left_alone_and_the_others_are_undone(tmp_path):
-    made = [tmp_path / name for name in "abc"]
+    paths = [tmp_path / name for name in "abc"]
     folders = [store.new_folder("left", seed) for seed in range(3)]
-    for folder, path, tail in zip(folders, made, (NEWER + b'{"torn', NEWER, b""), strict=True):
+    for folder, path, tail in zip(folders, paths, (NEWER + b'{"torn', NEWER, b""), strict=True):
         path.mkdir()
         noted = undo.encode(undo.StepNoted(1, undo.RemoveFolder(str(path))))
         (folder / journal.NAME).write_bytes(noted + tail)
     before = [*map(contents, folders[:2])]
 
-    refused = drill("undo")
-    assert error_code(refused) == "format.newer"
-    assert all(str(folder) in refused.stderr for folder in folders[:2])
-    assert [path.exists() for path in made] == [True, True, False]
+    result = drill("undo")
+    assert error_code(result) == "format.newer"
+    assert all(str(folder) in result.stderr for folder in folders[:2])
+    assert [path.exists() for path in paths] == [True, True, False]
     assert error_code(drill("run", "kill-9")) == "format.newer"
     assert [*map(contents, folders[:2])] == before

@@ -17,14 +17,22 @@ def test_password_is_never_stored_or_printed(tmp_path):
     with running("--ephemeral", "--server", "embedded", *options) as up:
         typed = up.url.replace("redis://", f"redis://default:{SECRET}@")
         quick = written(tmp_path, QUICK)
-        ran = drill("run", quick, typed, "--seed", "1")
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert f"Server: {up.url.replace('//', '//default@')} (from the command line)" in ran.stderr
+        result = drill("run", quick, typed, "--seed", "1")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"Server: {up.url.replace('//', '//default@')} (from the command line)" in result.stderr
     (folder,) = runs()
     page = tmp_path / "report.html"
-    told = [ran, drill("report"), drill("report", "--json"), drill("report", "--html", str(page))]
-    assert f"--target {up.url.replace('//', '//default@')} " in told[1].stdout
-    assert SECRET not in "".join(one.stdout + one.stderr for one in told) + page.read_text()
+    results = [
+        result,
+        drill("report"),
+        drill("report", "--json"),
+        drill("report", "--html", str(page)),
+    ]
+    assert f"--target {up.url.replace('//', '//default@')} " in results[1].stdout
+    assert (
+        SECRET
+        not in "".join(process.stdout + process.stderr for process in results) + page.read_text()
+    )
     files = [path for path in folder.rglob("*") if path.is_file()]
     assert folder / store.RESULT in files
     for path in files:
@@ -33,19 +41,19 @@ def test_password_is_never_stored_or_printed(tmp_path):
 
 
 def test_failed_undo_does_not_block_other_undos(tmp_path):
-    made = [tmp_path / name for name in "ab"]
+    paths = [tmp_path / name for name in "ab"]
     steps: list[undo.Step] = [
-        RemoveFolder(str(made[0])), RunCommand(("false",)), RemoveFolder(str(made[1])),
+        RemoveFolder(str(paths[0])), RunCommand(("false",)), RemoveFolder(str(paths[1])),
     ]  # fmt: skip
     lefts = [store.new_folder("left", seed) for seed in range(4)]
     for folder, step in zip(lefts, steps, strict=False):
         (folder / journal.NAME).write_bytes(undo.encode(undo.StepNoted(1, step)))
     (lefts[3] / journal.NAME).write_bytes(b"garbage\n")
-    for folder in made:
+    for folder in paths:
         folder.mkdir()
-    refused = drill("undo")
-    assert error_code(refused) == "drill.not_undone"
-    assert refused.stdout.count("  - remove folder ") == len(made)
-    assert "line 1 of the undo journal" in refused.stderr
-    assert not any(folder.exists() for folder in made)
+    result = drill("undo")
+    assert error_code(result) == "drill.not_undone"
+    assert result.stdout.count("  - remove folder ") == len(paths)
+    assert "line 1 of the undo journal" in result.stderr
+    assert not any(folder.exists() for folder in paths)
     assert journal.left_behind(store.home()) == (lefts[1], lefts[3])

@@ -24,18 +24,18 @@ def named(title: str) -> str:
 
 
 def test_drill_name_matches_its_file_name():
-    assert [one.name for one in DRILLS] == [
+    assert [scenario.name for scenario in DRILLS] == [
         path.stem for path in sorted(scenario_files.FOLDER.iterdir())
     ]
 
 
 def test_each_field_is_documented():
-    shown = named("A drill of your own")
+    section = named("A drill of your own")
     for kind in (Scenario, Expected, LoadSpec, SteadyState):
         for field in msgspec.structs.fields(kind):
-            assert re.search(rf"`(expect\.)?{field.name}[`.]", shown), field.name
-    for one in AllowedLoss:
-        assert f"`{one.value}`" in shown
+            assert re.search(rf"`(expect\.)?{field.name}[`.]", section), field.name
+    for loss in AllowedLoss:
+        assert f"`{loss.value}`" in section
 
 
 def test_each_fault_is_listed_with_its_options():
@@ -54,9 +54,9 @@ def test_each_ledger_figure_is_documented():
 
 def test_each_ability_is_listed():
     (row,) = re.findall(r"(?m)^\| `needs` \| (.*)$", TEXT)
-    assert sorted(re.findall(r"`(.*?)`", row)) == sorted(one.value for one in Ability)
+    assert sorted(re.findall(r"`(.*?)`", row)) == sorted(ability.value for ability in Ability)
 
 
 def test_documented_example_matches_the_real_file():
-    (shown,) = re.findall(r"(?s)```yaml\n(.*?)```", named("A drill of your own"))
-    assert shown == (ROOT / "examples/drills/loading.yaml").read_text()
+    (section,) = re.findall(r"(?s)```yaml\n(.*?)```", named("A drill of your own"))
+    assert section == (ROOT / "examples/drills/loading.yaml").read_text()

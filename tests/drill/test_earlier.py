@@ -20,20 +20,20 @@ pytestmark = pytest.mark.pure
 
 
 def test_an_earlier_run_is_reported_with_its_figures():
-    found = run.report_drill(str(EARLIER / "run"))
-    assert found.run.verdict is Verdict.PASS
-    assert found.account
-    assert len(found.account.entries) == found.run.figures["acknowledged"] == 27
-    (lost,) = found.lost
+    drill_report = run.report_drill(str(EARLIER / "run"))
+    assert drill_report.run.verdict is Verdict.PASS
+    assert drill_report.account
+    assert len(drill_report.account.entries) == drill_report.run.figures["acknowledged"] == 27
+    (lost,) = drill_report.lost
     assert lost.uuid == "29b7670e-dfb2-436c-aca1-ae955290f46a"
     assert lost.what == "pass: lost within 2s of power cut 1, before being fsynced"
-    assert len(found.doubled) == 2
+    assert len(drill_report.doubled) == 2
 
 
 def test_each_event_of_an_earlier_log_is_read():
     lines = (EARLIER / "events.jsonl").read_bytes().splitlines(keepends=True)
     read = [events.decode(line) for line in lines]
-    assert {type(one) for one in read} == {*get_args(events.Event)}
+    assert {type(entry) for entry in read} == {*get_args(events.Event)}
     for event, line in zip(read, lines, strict=True):
         assert event
         assert json.loads(events.encode(event)).items() >= json.loads(line).items()
@@ -42,7 +42,7 @@ def test_each_event_of_an_earlier_log_is_read():
 def test_each_step_of_an_earlier_journal_can_be_undone():
     journal = (EARLIER / "undo.jsonl").read_bytes()
     assert undo.damaged(journal) == []
-    assert {type(one.step) for one in undo.still_open(journal)} == {*get_args(undo.Step)}
+    assert {type(entry.step) for entry in undo.still_open(journal)} == {*get_args(undo.Step)}
 
 
 def test_pass_shows_its_loss_and_omits_expected_figures():

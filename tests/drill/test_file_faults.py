@@ -21,16 +21,16 @@ ADD = "redis.call('incr', KEYS[2]); redis.call('hset', KEYS[1], 'data', ARGV[1])
 
 def add(rig, count=30):
     """Write as BullMQ does: each job by a script of several commands; give their UUIDs."""
-    made = [str(uuid.uuid4()) for _ in range(count)]
-    for one in made:
-        rig.call("EVAL", ADD, 2, f"job:{one}", "id", json.dumps({"uuid": one}))
+    job_ids = [str(uuid.uuid4()) for _ in range(count)]
+    for job_id in job_ids:
+        rig.call("EVAL", ADD, 2, f"job:{job_id}", "id", json.dumps({"uuid": job_id}))
     # While an fsync is under way, a server holds back what it writes next.
     wait_until(lambda: b"aof_buffer_length:0\r" in rig.call("INFO", "persistence"), "the file")
-    return made
+    return job_ids
 
 
-def there(rig, made):
-    return {one for one in made if rig.call("EXISTS", f"job:{one}")}
+def there(rig, job_ids):
+    return {job_id for job_id in job_ids if rig.call("EXISTS", f"job:{job_id}")}
 
 
 def broken(fault, number=1):
@@ -44,12 +44,12 @@ def broken(fault, number=1):
 @pytest.mark.in_turns
 def test_only_jobs_in_the_missing_bytes_are_lost(options, server, tmp_path):
     with faulty(tmp_path, options, server, seed=4) as fault:
-        made = add(fault.rig)
+        job_ids = add(fault.rig)
         (killed, gone), (served,) = broken(fault)
-        assert [type(one) for one in (killed, gone, served)] == [Killed, Destroyed, Served]
+        assert [type(event) for event in (killed, gone, served)] == [Killed, Destroyed, Served]
         lost = set(gone.uuids)
-        assert set() < lost < set(made)
-        assert there(fault.rig, made) == set(made) - lost
+        assert set() < lost < set(job_ids)
+        assert there(fault.rig, job_ids) == set(job_ids) - lost
         later = add(fault.rig)
         fault.rig.kill(2)
         fault.rig.start()
@@ -63,7 +63,7 @@ def test_only_jobs_in_the_missing_bytes_are_lost(options, server, tmp_path):
 def test_fault_on_an_empty_file_is_unmet(tmp_path):
     for name, options in (("torn", TornTail()), ("flip", BitFlip())):
         with faulty(tmp_path / name, options, "embedded") as fault:
-            fault.rig.increment().write_bytes(b"")
+            fault.rig.find_last_incremental_aof().write_bytes(b"")
             broken(fault)
             assert figure(fault, "unmet") == 1
 
@@ -81,9 +81,9 @@ def test_without_the_guard_no_server_starts_on_zero_bytes(tmp_path):
     with faulty(tmp_path, NulTail(over=1), REDIS_7, guarded=False) as fault:
         add(fault.rig)
         fault.inject(1)
-        with pytest.raises(DrillError) as refused:
+        with pytest.raises(DrillError) as exc_info:
             fault.undo(1, 20)
-    assert refused.value.code == "drill.not_served"
+    assert exc_info.value.code == "drill.not_served"
 
 
 @pytest.mark.slow
@@ -91,22 +91,22 @@ def test_without_the_guard_no_server_starts_on_zero_bytes(tmp_path):
 @pytest.mark.in_turns
 def test_flipped_frame_bit_is_corrected(server, tmp_path):
     with faulty(tmp_path, BitFlip(), server, seed=5) as fault:
-        made = add(fault.rig)
+        job_ids = add(fault.rig)
         (_killed, hit), (*_cut, served) = broken(fault)
         assert isinstance(hit, Destroyed)
         assert isinstance(served, Served)
         assert len(hit.uuids) == 1
-        assert there(fault.rig, made) == set(made)
+        assert there(fault.rig, job_ids) == set(job_ids)
         figures = fault.figures()
-    told = [figures[name] for name in ("untold", "repaired", "cut_whole_units", "unmet")]
-    assert told == [0, 1, 0, 0]
+    counts = [figures[name] for name in ("untold", "repaired", "cut_whole_units", "unmet")]
+    assert counts == [0, 1, 0, 0]
 
 
 def test_counts_undamaged_units_lost_to_truncation():
-    first, hit, last = (Span(at, at + 10) for at in (0, 10, 20))
-    found = Layout((first, hit, last), ())
-    assert [files.others_cut(found, hit, cut) for cut in (25, 10, 0)] == [1, 1, 2]
-    assert files.others_cut(found, last, 22) == 0
+    first, hit, last = (Span(offset, offset + 10) for offset in (0, 10, 20))
+    file_layout = Layout((first, hit, last), ())
+    assert [files.others_cut(file_layout, hit, cut) for cut in (25, 10, 0)] == [1, 1, 2]
+    assert files.others_cut(file_layout, last, 22) == 0
 
 
 @pytest.mark.parametrize(
@@ -138,19 +138,19 @@ def test_flipped_frame_bit_is_reported_or_harmless(tmp_path):
 @pytest.mark.tier("embedded")
 def test_on_an_empty_volume_a_server_starts_empty(tmp_path):
     with faulty(tmp_path, VolumeLost(), "embedded") as fault:
-        made = add(fault.rig)
+        job_ids = add(fault.rig)
         (_killed, gone), (served,) = broken(fault)
         assert (gone.everything, gone.size > 1000) == (True, True)
         assert isinstance(served, Served)
-        assert there(fault.rig, made) == set()
+        assert there(fault.rig, job_ids) == set()
         assert fault.rig.call("GET", "id") is None
 
 
 @pytest.mark.slow
 @pytest.mark.tier("redis-server")
 def test_the_command_reproduces_the_loss_that_the_guard_prevents():
-    asked = ("drill", "run", "torn-multi", "--server", REDIS_7, "--no-guard")
-    ended = sturdis(*asked, timeout=300)  # 200 starts; with the guard: test_ci_set.py
+    args = ("drill", "run", "torn-multi", "--server", REDIS_7, "--no-guard")
+    ended = sturdis(*args, timeout=300)  # 200 starts; with the guard: test_ci_set.py
     assert ended.stdout.startswith("fail"), ended.stderr
     assert "lost 71 of 88 cuts, but expected 0" in ended.stdout
     assert ended.returncode == 1

@@ -34,7 +34,7 @@ def test_guard_may_remove_a_useless_file(increment):
 def test_guard_may_not_remove_intact_data(increment, left):
     before = rig.whole_units(increment.parent)
     increment.write_bytes(left)
-    with pytest.raises(DrillError) as found:
+    with pytest.raises(DrillError) as exc_info:
         rig.require_whole_units(before)
-    assert found.value.code == "drill.cut_too_far"
-    assert f"intact up to byte {len(WHOLE)}, but its size is now {len(left)}" in found.value.why
+    assert exc_info.value.code == "drill.cut_too_far"
+    assert f"intact up to byte {len(WHOLE)}, but its size is now {len(left)}" in exc_info.value.why

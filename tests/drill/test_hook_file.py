@@ -9,9 +9,9 @@ from sturdis.errors import DrillError
 def test_program_path_is_relative_to_the_hook_file(tmp_path):
     file = tmp_path / "hooks.yaml"
     file.write_text("kill: [./hand, kill]\nnode-crash: [ssh, a/b]\nnode-return: [/bin/true]\n")
-    told = hooks.read(file)
-    assert told.kill == (str(tmp_path / "hand"), "kill")
-    assert (told.node_crash, told.node_return) == (("ssh", "a/b"), ("/bin/true",))
+    parsed = hooks.read(file)
+    assert parsed.kill == (str(tmp_path / "hand"), "kill")
+    assert (parsed.node_crash, parsed.node_return) == (("ssh", "a/b"), ("/bin/true",))
 
 
 def test_no_file_means_no_hooks():

@@ -16,17 +16,17 @@ SERVER = NodeServer("node1", "redis", "redis-0", "a-uid", "an-id")
 
 
 def test_test_cluster_hooks_provide_all_node_abilities():
-    told = hooks.parse_hooks(HOOKS.read_text(), str(HOOKS))
+    parsed = hooks.parse_hooks(HOOKS.read_text(), str(HOOKS))
     needed = (Ability.KILL, Ability.NODE, Ability.FIREWALL, Ability.DELETE_POD)
-    assert scenario.missing_abilities(needed, hooks.abilities(told)) == []
-    assert told.images.node
+    assert scenario.missing_abilities(needed, hooks.abilities(parsed)) == []
+    assert parsed.images.node
 
 
 def test_without_hooks_only_pod_faults_are_possible():
     has = hooks.abilities(hooks.NONE)
     assert scenario.missing_abilities([Ability.DELETE_POD, Ability.RESTART], has) == []
-    told = scenario.missing_abilities([Ability.KILL, Ability.NODE], has)
-    assert told == [
+    missing = scenario.missing_abilities([Ability.KILL, Ability.NODE], has)
+    assert missing == [
         "kill: requires a `kill` command in the --hooks file",
         "node: requires a `node-crash` command in the --hooks file",
     ]
@@ -88,8 +88,8 @@ def test_empty_file_provides_no_abilities():
 )
 def test_command_without_a_pod_targets_the_node(command, is_of_node):
     kill, cut = Hooks(kill=command), Hooks(partition=command, partition_end=("heal", "{pod-uid}"))
-    for fault, told in ((Kill(), kill), (Partition(), cut)):
-        assert target.affects_node(drill(fault), told) is is_of_node
+    for fault, expected in ((Kill(), kill), (Partition(), cut)):
+        assert target.affects_node(drill(fault), expected) is is_of_node
     assert target.affects_node(drill(NodeCrash()), kill)
     assert not target.affects_node(drill(PodDelete()), kill)
 

@@ -59,17 +59,17 @@ def drilled(url: str, rounds: int, folder: Path | None = None, **load) -> Outcom
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("server", "rounds"), ROUNDS)
 @pytest.mark.in_turns
-def test_kills_under_load_lose_no_acknowledged_job(server, rounds, tmp_path, tell):
+def test_kills_under_load_lose_no_acknowledged_job(server, rounds, tmp_path, report_metrics):
     with running("--server", server, "--drills", "--data", str(tmp_path / "data")) as up:
         outcome = drilled(up.url, rounds, tmp_path / "log")
-    tell(outcome_lines(outcome))
+    report_metrics(outcome_lines(outcome))
     account = outcome.account
     assert outcome.verdict is Verdict.PASS, outcome_lines(outcome)
     assert account
     assert len({fault.pid for fault in account.faults}) == rounds
     seen = [fault for fault in account.faults if fault.fsync_pending is not None]
     assert len(seen) > rounds / 2  # a machine with much else to do may answer too late
-    assert account.fates[Fate.PROCESSED] > rounds * LEAST_LOAD * RATE / 2
+    assert account.outcome_counts[Fate.PROCESSED] > rounds * LEAST_LOAD * RATE / 2
 
 
 SLOW_FSYNC = 700
@@ -80,7 +80,7 @@ SLOW_FSYNC = 700
 @pytest.mark.slow
 @pytest.mark.tier("redis-server")
 @pytest.mark.tier("compiler")
-def test_kill_on_slow_disk_loses_at_most_the_window(tmp_path, tell):
+def test_kill_on_slow_disk_loses_at_most_the_window(tmp_path, report_metrics):
     redis = shutil.which("redis-server")
     assert redis is not None
     slow = slow_disk.library(tmp_path, "fdatasync", SLOW_FSYNC)
@@ -90,41 +90,43 @@ def test_kill_on_slow_disk_loses_at_most_the_window(tmp_path, tell):
         # late, the ledger can only guess the kill, and so the age of the loss.
         mix = tuple(kind for kind in JobKind if kind is not JobKind.RETRIED)
         outcome = drilled(up.url, 6, tmp_path / "log", rate=50.0, mix=mix)
-    tell(outcome_lines(outcome))
+    report_metrics(outcome_lines(outcome))
     # An fsync may begin between the last look at them and the kill, and a busy machine may stop the
     # server for a while; both are unknown.
     assert outcome.verdict is not Verdict.FAIL, outcome_lines(outcome)
     assert outcome.account
     lost = ledger.losses(outcome.account)
-    assert any(one.kill and one.kill.fsync_pending for one in lost)
-    assert max(one.held for one in lost) <= outcome.timing.window == 2000
+    assert any(loss.kill and loss.kill.fsync_pending for loss in lost)
+    assert max(loss.buffered_ms for loss in lost) <= outcome.timing.loss_window_ms == 2000
     assert outcome.account.duplicates[Cause.REPLAY] > 0
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_kill_without_aof_loses_jobs_and_the_ledger_lists_them(tmp_path, tell):
+def test_kill_without_aof_loses_jobs_and_the_ledger_lists_them(tmp_path, report_metrics):
     data = str(tmp_path / "data")
     with running("--server", "embedded", "--drills", "--data", data) as up:
         up.cli("config", "set", "appendonly", "no")
         outcome = drilled(up.url, 1, tmp_path / "log")
-    tell(outcome_lines(outcome))
+    report_metrics(outcome_lines(outcome))
     assert outcome.account
-    lost = outcome.account.of(Fate.LOST)
+    lost = outcome.account.filter_by_outcome(Fate.LOST)
     assert outcome.verdict is Verdict.FAIL
     # a client on a busy machine may read its reply when the next server serves: a reason of its own
-    told_of = [int(one.split()[0]) for one in outcome.reasons if " lost " in one]
-    assert sum(told_of) == len(lost)
+    reported_counts = [int(reason.split()[0]) for reason in outcome.reasons if " lost " in reason]
+    assert sum(reported_counts) == len(lost)
     assert all(
-        f"Lost          {one.uuid}" in "\n".join(outcome_lines(outcome)) for one in lost[:10]
+        f"Lost          {loss.uuid}" in "\n".join(outcome_lines(outcome)) for loss in lost[:10]
     )
-    told = log.read(tmp_path / "log")
-    (kill,) = (event.at for event in told if isinstance(event, Killed))
-    promised = {event.uuid for event in told if isinstance(event, Acknowledged) and event.at < kill}
-    done = {event.uuid for event in told if isinstance(event, Done)}
-    names = {one.uuid for one in lost}
-    assert set() < promised - done <= names
-    assert not names & done
+    logged_events = log.read(tmp_path / "log")
+    (kill,) = (event.at for event in logged_events if isinstance(event, Killed))
+    promised = {
+        event.uuid for event in logged_events if isinstance(event, Acknowledged) and event.at < kill
+    }
+    done_ids = {event.uuid for event in logged_events if isinstance(event, Done)}
+    names = {loss.uuid for loss in lost}
+    assert set() < promised - done_ids <= names
+    assert not names & done_ids
 
 
 @pytest.mark.slow
@@ -139,16 +141,16 @@ def test_second_drill_counts_only_its_own_jobs(tmp_path):
 @pytest.mark.tier("embedded")
 def test_unmarked_up_is_not_killed(tmp_path):
     with running("--server", "embedded", "--data", str(tmp_path / "data")) as up:
-        with pytest.raises(DrillError) as refused:
+        with pytest.raises(DrillError) as exc_info:
             drilled(up.url, 1)
         assert up.cli("ping").strip() == "PONG"
-    assert refused.value.code == "drill.not_marked"
+    assert exc_info.value.code == "drill.not_marked"
 
 
 @pytest.mark.tier("embedded")
 def test_server_outside_up_is_not_killed(tmp_path):
     with start_server(tmp_path / "data") as server:
-        with pytest.raises(DrillError) as refused:
+        with pytest.raises(DrillError) as exc_info:
             drilled(f"redis://{LOOPBACK}:{server.port}", 1)
         assert server.call("PING") == b"PONG"
-    assert refused.value.code == "drill.not_ours"
+    assert exc_info.value.code == "drill.not_ours"

@@ -39,32 +39,35 @@ def uuids(left: Drill, kind: type[Acknowledged | Done | Intent]) -> set[str]:
 def test_every_acknowledged_job_has_exactly_one_fate(left):
     entries = account(left).entries
     assert Counter(entry.uuid for entry in entries) == Counter(uuids(left, Acknowledged))
-    assert {entry.fate for entry in entries} == account(left).fates.keys()
-    assert sum(account(left).fates.values()) == len(entries)
+    assert {entry.fate for entry in entries} == account(left).outcome_counts.keys()
+    assert sum(account(left).outcome_counts.values()) == len(entries)
 
 
 @pytest.mark.slow
 @given(drills)
 def test_every_add_is_acknowledged_refused_or_in_doubt(left):
-    told = account(left)
-    assert told.asked == len(uuids(left, Intent))
-    assert told.asked == len(told.entries) + told.unpromised.in_doubt + told.unpromised.rejected
+    accounting = account(left)
+    assert accounting.asked == len(uuids(left, Intent))
+    assert (
+        accounting.asked
+        == len(accounting.entries) + accounting.unpromised.in_doubt + accounting.unpromised.rejected
+    )
 
 
 @pytest.mark.slow
 @given(drills)
 def test_job_is_lost_if_neither_done_nor_in_redis(left):
     there = uuids(left, Done) | {job.uuid for job in left.survey.jobs}
-    lost = {entry.uuid for entry in account(left).of(Fate.LOST)}
+    lost = {entry.uuid for entry in account(left).filter_by_outcome(Fate.LOST)}
     assert lost == uuids(left, Acknowledged) - there
 
 
 @pytest.mark.slow
 @given(drills, st.randoms(use_true_random=False))
 def test_ledger_ignores_event_order_and_repeats(left, random):
-    again = [*left.events, *left.events]
-    random.shuffle(again)
-    assert ledger.account(again, left.survey) == account(left)
+    duplicated = [*left.events, *left.events]
+    random.shuffle(duplicated)
+    assert ledger.account(duplicated, left.survey) == account(left)
 
 
 @pytest.mark.slow
@@ -78,9 +81,9 @@ def test_job_without_any_trace_is_lost(left):
         ]
         jobs_left = tuple(job for job in left.survey.jobs if job.uuid != entry.uuid)
         now = ledger.account(events_left, msgspec.structs.replace(left.survey, jobs=jobs_left))
-        others = [(one.uuid, one.fate) for one in account(left).entries if one.uuid != entry.uuid]
-        assert [(one.uuid, one.fate) for one in now.entries if one.uuid != entry.uuid] == others
-        assert entry.uuid in {one.uuid for one in now.of(Fate.LOST)}
+        others = [(job.uuid, job.fate) for job in account(left).entries if job.uuid != entry.uuid]
+        assert [(job.uuid, job.fate) for job in now.entries if job.uuid != entry.uuid] == others
+        assert entry.uuid in {job.uuid for job in now.filter_by_outcome(Fate.LOST)}
 
 
 @pytest.mark.slow
@@ -88,7 +91,7 @@ def test_job_without_any_trace_is_lost(left):
 def test_done_event_marks_a_job_processed(left):
     for entry in account(left).entries:
         now = ledger.account([*left.events, done(entry.uuid)], left.survey)
-        assert entry.uuid in {one.uuid for one in now.of(Fate.PROCESSED)}
+        assert entry.uuid in {job.uuid for job in now.filter_by_outcome(Fate.PROCESSED)}
 
 
 @pytest.mark.parametrize(
@@ -114,12 +117,12 @@ def test_redis_state_decides_the_fate_of_an_unprocessed_job(state, reason, fate,
 
 def test_runnable_copy_of_a_job_wins():
     copies = Found("a", "1", JobState.ORPHAN), Found("a", "2", JobState.WAIT)
-    assert account(drill(*acknowledged("a"), *copies)).fates == {Fate.PENDING: 1}
+    assert account(drill(*acknowledged("a"), *copies)).outcome_counts == {Fate.PENDING: 1}
 
 
 def test_jobs_are_identified_by_uuid():
     taken_over = drill(*acknowledged("a", 10), *acknowledged("b", 20), done("b"))
-    assert [entry.uuid for entry in account(taken_over).of(Fate.LOST)] == ["a"]
+    assert [entry.uuid for entry in account(taken_over).filter_by_outcome(Fate.LOST)] == ["a"]
 
 
 def test_unacknowledged_jobs_are_never_counted_as_lost():
@@ -131,9 +134,11 @@ def test_unacknowledged_jobs_are_never_counted_as_lost():
         Intent(1, "refused-there", "queue", "plain"), Rejected(2, "refused-there", "OOM command"),
         started("doubt-there"), Found("refused-there", "2", JobState.WAIT),
     )  # fmt: skip
-    told = account(left)
-    assert told.unpromised == Unpromised(in_doubt=3, in_doubt_there=1, rejected=2, rejected_there=1)
-    assert (told.entries, told.asked) == ((), 5)
+    accounting = account(left)
+    assert accounting.unpromised == Unpromised(
+        in_doubt=3, in_doubt_there=1, rejected=2, rejected_there=1
+    )
+    assert (accounting.entries, accounting.asked) == ((), 5)
 
 
 def test_reports_parent_started_before_its_children():
@@ -148,10 +153,10 @@ def test_reports_parent_started_before_its_children():
 
 
 def test_reports_delayed_job_started_early():
-    asked = Intent(1000, "a", "queue", "delayed", 500), Acknowledged(1001, "a", "1")
-    assert account(drill(*asked, started("a", 1499))).delayed_early == ()  # clients round
-    assert account(drill(*asked, started("a", 1498))).delayed_early == ("a",)
-    assert account(drill(*asked)).last_due == 1500
+    add_events = Intent(1000, "a", "queue", "delayed", 500), Acknowledged(1001, "a", "1")
+    assert account(drill(*add_events, started("a", 1499))).delayed_early == ()  # clients round
+    assert account(drill(*add_events, started("a", 1498))).delayed_early == ("a",)
+    assert account(drill(*add_events)).last_due == 1500
 
 
 def test_reports_unexpected_job():
@@ -180,7 +185,7 @@ def test_only_a_failed_child_blocks_its_parent(state, fate):
         *acknowledged("parent"), child, Acknowledged(10, "child", "2"), done("child", job_id="2"),
         Found("parent", "1", JobState.WAITING_CHILDREN), Found("child", "2", state, "Missing lock"),
     )  # fmt: skip
-    assert {one.uuid: one.fate for one in account(left).entries} == {
+    assert {job.uuid: job.fate for job in account(left).entries} == {
         "parent": fate, "child": Fate.PROCESSED,
     }  # fmt: skip
 
@@ -208,11 +213,11 @@ def test_counts_workers_stuck_after_a_kill(hanging, seconds, idle):
         *killed(1, 50),
         *(
             event
-            for number, ((worker, queue), at) in enumerate(served)
+            for number, ((worker, queue), time_ms) in enumerate(served)
             for event in (
-                Intent(at, str(number), queue, "plain"),
-                Acknowledged(at, str(number), str(number)),
-                Done(at, str(number), str(number), worker, 1),
+                Intent(time_ms, str(number), queue, "plain"),
+                Acknowledged(time_ms, str(number), str(number)),
+                Done(time_ms, str(number), str(number), worker, 1),
             )
         ),
     )

@@ -18,9 +18,9 @@ def acknowledged(number: int, uuid: str = "a") -> Acknowledged:
     return Acknowledged(number, uuid, str(number))
 
 
-def write(folder: Path, writer: str, told: list[Event]) -> Path:
+def write(folder: Path, writer: str, entries: list[Event]) -> Path:
     with LedgerLog(folder, writer) as log:
-        log.append(*told)
+        log.append(*entries)
     return folder / f"{writer}{SUFFIX}"
 
 
@@ -53,8 +53,8 @@ def test_concurrent_threads_write_each_event_once(tmp_path):
             thread.start()
         for thread in threads:
             thread.join()
-    told = load_log.read(tmp_path)
-    assert sorted(event.at for event in told) == [
+    entries = load_log.read(tmp_path)
+    assert sorted(event.at for event in entries) == [
         1000 * thread + number for thread in range(8) for number in range(50)
     ]
 
@@ -66,34 +66,34 @@ def test_merges_logs_of_all_writers(tmp_path):
 
 
 def test_a_log_longer_than_a_chunk_is_read_whole(tmp_path):
-    told: list[Event] = [acknowledged(number, "u" * 1000) for number in range(CHUNK // 500)]
-    path = write(tmp_path, "one", told)
+    entries: list[Event] = [acknowledged(number, "u" * 1000) for number in range(CHUNK // 500)]
+    path = write(tmp_path, "one", entries)
     assert path.stat().st_size > 2 * CHUNK
-    assert load_log.read(tmp_path) == tuple(told)
+    assert load_log.read(tmp_path) == tuple(entries)
 
 
 def test_torn_log_keeps_complete_lines_and_reports_the_rest(tmp_path):
-    told: list[Event] = [acknowledged(number) for number in range(3)]
-    path = write(tmp_path, "one", told)
+    entries: list[Event] = [acknowledged(number) for number in range(3)]
+    path = write(tmp_path, "one", entries)
     content = path.read_bytes()
     for size in range(len(content)):
         path.write_bytes(content[:size])
-        whole = content[:size].count(b"\n")
-        assert load_log.read(tmp_path) == tuple(told[:whole])
+        complete_lines = content[:size].count(b"\n")
+        assert load_log.read(tmp_path) == tuple(entries[:complete_lines])
 
 
 def test_rejects_invalid_event_with_line_number(tmp_path):
     path = write(tmp_path, "one", [acknowledged(1)])
     path.write_bytes(path.read_bytes() + b'{"event":"acknow\n' + events.encode(acknowledged(2)))
-    with pytest.raises(DrillError, match="line 2") as refused:
+    with pytest.raises(DrillError, match="line 2") as exc_info:
         load_log.read(tmp_path)
-    assert refused.value.code == "drill.log_damaged"
+    assert exc_info.value.code == "drill.log_damaged"
 
 
 def test_two_writers_may_not_share_a_file(tmp_path):
-    with LedgerLog(tmp_path, "one"), pytest.raises(DrillError) as refused:
+    with LedgerLog(tmp_path, "one"), pytest.raises(DrillError) as exc_info:
         LedgerLog(tmp_path, "one")
-    assert (refused.value.code, refused.value.why) == ("drill.log_lost", "File exists")
+    assert (exc_info.value.code, exc_info.value.why) == ("drill.log_lost", "File exists")
 
 
 FULL = """

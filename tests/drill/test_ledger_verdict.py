@@ -23,8 +23,8 @@ def judge(*parts: Event | Found, timing: Timing = SHORT, at: int = SURVEYED_AT) 
     return judged(ledger.account(left.events, left.survey), at, timing)
 
 
-def judged(told: Account, at: int = SURVEYED_AT, timing: Timing = SHORT) -> Outcome:
-    return Outcome(tuple(verdict.judge_account(told, at, timing)))
+def judged(accounting: Account, at: int = SURVEYED_AT, timing: Timing = SHORT) -> Outcome:
+    return Outcome(tuple(verdict.judge_account(accounting, at, timing)))
 
 
 def lost(at: int):
@@ -162,33 +162,35 @@ def test_jobs_out_of_order_fail():
 
 def test_a_drill_without_acknowledged_jobs_proves_nothing():
     left = drill(*killed(1, 10))
-    told = ledger.account(left.events, left.survey)
-    assert judged(told).verdict is Verdict.UNKNOWN
+    accounting = ledger.account(left.events, left.survey)
+    assert judged(accounting).verdict is Verdict.UNKNOWN
 
 
 @pytest.mark.slow
 @given(drills)
 def test_pass_requires_every_loss_to_be_excused(left):
-    told = ledger.account(left.events, left.survey)
-    judgement = judged(told, 2**50)
-    if any(not one.taken_for for one in told.of(Fate.LOST)):
+    accounting = ledger.account(left.events, left.survey)
+    judgement = judged(accounting, 2**50)
+    if any(not entry.taken_for for entry in accounting.filter_by_outcome(Fate.LOST)):
         assert judgement.verdict is not Verdict.PASS  # no kill of these met a slow fsync
     if judgement.verdict is Verdict.PASS:
-        others = [one.fate for one in told.entries if not one.taken_for]
+        others = [entry.fate for entry in accounting.entries if not entry.taken_for]
         assert set(others) <= {Fate.PROCESSED, Fate.STALLED, Fate.HELD}
 
 
 def test_record_lists_lost_jobs_and_notes_truncation():
     parts = [part for number in range(12) for part in acknowledged(f"uuid-{number}", 500 + number)]
     left = drill(*parts, *killed(1, 1000))
-    told = ledger.account(left.events, left.survey)
-    shown = report.outcome_lines(dataclasses.replace(judged(told), account=told, timing=SHORT))
-    assert "Acknowledged  0 processed, 12 lost" in shown
-    lost = "uuid-3 acknowledged 1970-01-01 00:00:00.503Z, 497ms before kill 1"
-    assert f"Lost          {lost}" in shown
-    assert "Lost          and 2 more" in shown
-    assert any(
-        "lock duration 2000ms, stalled interval 1000ms (shortened)" in line for line in shown
+    accounting = ledger.account(left.events, left.survey)
+    lines = report.outcome_lines(
+        dataclasses.replace(judged(accounting), account=accounting, timing=SHORT)
     )
-    (reason, *_more) = judged(told).reasons
+    assert "Acknowledged  0 processed, 12 lost" in lines
+    lost = "uuid-3 acknowledged 1970-01-01 00:00:00.503Z, 497ms before kill 1"
+    assert f"Lost          {lost}" in lines
+    assert "Lost          and 2 more" in lines
+    assert any(
+        "lock duration 2000ms, stalled interval 1000ms (shortened)" in line for line in lines
+    )
+    (reason, *_more) = judged(accounting).reasons
     assert reason.startswith("12 acknowledged jobs were lost before kill 1")

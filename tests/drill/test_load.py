@@ -85,13 +85,17 @@ def test_each_language_processes_jobs_of_the_other(producer, worker, server, add
         drain(address)
         adds.end()
         works.end()
-    asked = [event for event in load_log.read(log) if isinstance(event, Intent)]
-    assert {event.kind for event in asked} == {*(kind.value for kind in JobKind), "child"}
-    told = account(address, log)
-    assert told.fates == {Fate.PROCESSED: len(asked)}
-    assert told.unpromised == Unpromised(0, 0, 0, 0)
-    assert (told.duplicates, told.done_twice) == ({}, 0)
-    assert (told.parents_early, told.delayed_early, told.strangers) == ((), (), ())
+    intents = [event for event in load_log.read(log) if isinstance(event, Intent)]
+    assert {event.kind for event in intents} == {*(kind.value for kind in JobKind), "child"}
+    accounting = account(address, log)
+    assert accounting.outcome_counts == {Fate.PROCESSED: len(intents)}
+    assert accounting.unpromised == Unpromised(0, 0, 0, 0)
+    assert (accounting.duplicates, accounting.done_twice) == ({}, 0)
+    assert (accounting.parents_early, accounting.delayed_early, accounting.strangers) == (
+        (),
+        (),
+        (),
+    )
 
 
 @pytest.mark.slow
@@ -103,13 +107,13 @@ def test_seed_determines_the_added_jobs(language, server, tmp_path):
         adds.stop_adding()
         adds.wait_until_added(PATIENCE)
         adds.end()
-    wanted = plan(server, log, language, rate=200.0, workers=0, seed=7)
-    asked = [event for event in load_log.read(log) if isinstance(event, Intent)]
-    firsts = [event for event in asked if not event.parent]
-    children = Counter(event.parent for event in asked if event.parent)
-    orders = [loads.order(wanted, number) for number in range(len(firsts))]
-    assert Counter((one.kind, one.queue, one.delay) for one in firsts) == Counter(
-        (one.kind.value, one.queue, one.delay) for one in orders
+    workload = plan(server, log, language, rate=200.0, workers=0, seed=7)
+    intents = [event for event in load_log.read(log) if isinstance(event, Intent)]
+    firsts = [event for event in intents if not event.parent]
+    children = Counter(event.parent for event in intents if event.parent)
+    orders = [loads.order(workload, number) for number in range(len(firsts))]
+    assert Counter((job.kind, job.queue, job.delay) for job in firsts) == Counter(
+        (job.kind.value, job.queue, job.delay) for job in orders
     )
     flows = {event.uuid for event in firsts if event.kind == JobKind.FLOW.value}
     assert children == dict.fromkeys(flows, loads.CHILDREN)
@@ -125,11 +129,14 @@ def test_planned_retries_are_not_duplicates(language, server, address, tmp_path)
         adds.wait_until_added(PATIENCE)
         drain(address)
         adds.end()
-    told = account(address, log)
-    wanted = plan(server, log, language, mix=(JobKind.RETRIED,))
-    orders = [loads.order(wanted, number) for number in range(told.asked)]
-    assert events_in(log, FailedOnPurpose) == sum(one.failures for one in orders)
-    assert (told.fates, told.duplicates) == ({Fate.PROCESSED: told.asked}, {})
+    accounting = account(address, log)
+    workload = plan(server, log, language, mix=(JobKind.RETRIED,))
+    orders = [loads.order(workload, number) for number in range(accounting.asked)]
+    assert events_in(log, FailedOnPurpose) == sum(job.failures for job in orders)
+    assert (accounting.outcome_counts, accounting.duplicates) == (
+        {Fate.PROCESSED: accounting.asked},
+        {},
+    )
 
 
 @pytest.mark.slow
@@ -142,10 +149,10 @@ def test_oom_rejection_is_definite_and_stores_nothing(language, server, address,
         adds.stop_adding()
         adds.wait_until_added(PATIENCE)
         adds.end()
-    refused = [event for event in load_log.read(log) if isinstance(event, Rejected)]
-    assert all(event.reason.startswith("OOM command not allowed") for event in refused)
-    told = account(address, log)
-    assert told.unpromised == Unpromised(0, 0, told.asked, 0)
+    rejections = [event for event in load_log.read(log) if isinstance(event, Rejected)]
+    assert all(event.reason.startswith("OOM command not allowed") for event in rejections)
+    accounting = account(address, log)
+    assert accounting.unpromised == Unpromised(0, 0, accounting.asked, 0)
 
 
 @pytest.mark.slow
@@ -155,8 +162,8 @@ def test_unanswered_adds_are_in_doubt(language, server, tmp_path):
     with load(server, log, language, mix=(JobKind.PLAIN,), workers=0, settle=100) as adds:
         wait_for_events(log, Acknowledged, 5)
         server.kill()
-        asked = events_in(log, Intent)  # answers to some of these may still be read
-        wait_for_events(log, Intent, asked + 10)
+        intents = events_in(log, Intent)  # answers to some of these may still be read
+        wait_for_events(log, Intent, intents + 10)
         adds.stop_adding()
         adds.wait_until_added(PATIENCE)
         adds.end()
@@ -172,10 +179,10 @@ def test_killed_load_has_logged_every_add_and_completion(language, server, addre
     with load(server, log, language, rate=500.0, adds_at_once=200) as killed:
         wait_for_events(log, Done, 50)
         killed.kill()
-    told = account(address, log)
-    assert told.strangers == ()
-    assert told.fates[Fate.UNLOGGED] == told.fates[Fate.LOST] == 0
-    assert told.fates[Fate.PROCESSED] >= 50
+    accounting = account(address, log)
+    assert accounting.strangers == ()
+    assert accounting.outcome_counts[Fate.UNLOGGED] == accounting.outcome_counts[Fate.LOST] == 0
+    assert accounting.outcome_counts[Fate.PROCESSED] >= 50
 
 
 @pytest.mark.slow
@@ -185,29 +192,29 @@ def test_log_is_synced_before_each_add_and_completion(language, server, address,
     log = tmp_path / "log"
     slow = slow_disk.library(tmp_path, "fsync", SLOW_FSYNC)
     command = ("env", f"LD_PRELOAD={slow}", *command_of(language))
-    wanted = plan(server, log, language, mix=(JobKind.PLAIN,), rate=20.0)
-    with LoadProcess(command, wanted) as slowly:
+    workload = plan(server, log, language, mix=(JobKind.PLAIN,), rate=20.0)
+    with LoadProcess(command, workload) as slowly:
         wait_for_events(log, Done, 10)
         slowly.stop_adding()
         slowly.wait_until_added(PATIENCE)
         drain(address)
         slowly.end()
-    told = load_log.read(log)
-    begun = {event.uuid: event.at for event in told if isinstance(event, Intent)}
-    done = {event.uuid: event.at for event in told if isinstance(event, Done)}
+    logged_events = load_log.read(log)
+    begun = {event.uuid: event.at for event in logged_events if isinstance(event, Intent)}
+    finish_times = {event.uuid: event.at for event in logged_events if isinstance(event, Done)}
     for job in survey.take(address, "bull", QUEUES).jobs:
         added, finished = times_in_redis(server, job.job_id, job.uuid)
         assert added - begun[job.uuid] >= SLOW_FSYNC
-        assert finished - done[job.uuid] >= SLOW_FSYNC
+        assert finished - finish_times[job.uuid] >= SLOW_FSYNC
 
 
 def times_in_redis(server: Server, job_id: str, uuid: str) -> tuple[int, int]:
     """Give when the client made the job and when it was finished, of the queue that has it."""
     for queue in QUEUES:
         fields = ("data", "timestamp", "finishedOn")
-        found = server.call("HMGET", f"bull:{queue}:{job_id}", *fields)
-        assert isinstance(found, tuple)
-        data, added, finished = found
+        values = server.call("HMGET", f"bull:{queue}:{job_id}", *fields)
+        assert isinstance(values, tuple)
+        data, added, finished = values
         if isinstance(data, bytes) and uuid.encode() in data:
             assert isinstance(added, bytes)
             assert isinstance(finished, bytes)
@@ -230,8 +237,8 @@ def test_a_load_reaches_a_server_over_tls(language, tmp_path):
     log, authority = tmp_path / "log", Authority(tmp_path / "ca")
     files = authority.certificate("server", LOOPBACK)
     with start_tls_server(tmp_path / "data", authority, files, clients="yes") as server:
-        shown = Tls(authority.ca, *authority.certificate("client", "client"))
-        with load(Address(LOOPBACK, server.port, tls=shown), log, language):
+        client_tls = Tls(authority.ca, *authority.certificate("client", "client"))
+        with load(Address(LOOPBACK, server.port, tls=client_tls), log, language):
             wait_for_events(log, Done, 5)
 
 
@@ -284,13 +291,13 @@ def test_missing_bullmq_gets_an_install_hint(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("language", [PYTHON, NODE])
 def test_end_command_stops_the_load_like_eof(language, server, tmp_path):
-    wanted = msgspec.json.encode(plan(server, tmp_path, language)) + b"\n"
+    workload = msgspec.json.encode(plan(server, tmp_path, language)) + b"\n"
     with subprocess.Popen(
         command_of(language), stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as process:
         assert process.stdin
         assert process.stdout
-        process.stdin.write(wanted + b"stop adding\n" + loads.END)
+        process.stdin.write(workload + b"stop adding\n" + loads.END)
         process.stdin.flush()
         assert process.stdout.read() == b"ready\nadded\n"
         assert process.wait() == 0

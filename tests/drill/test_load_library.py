@@ -23,9 +23,9 @@ def test_pod_library_has_all_imports_of_the_python_load(tmp_path):
     packed = load_pods.programs_config_map("name", "namespace", {})["binaryData"]
     library = tmp_path / load_pods.LIBRARY
     library.write_bytes(b64decode(packed[load_pods.LIBRARY]))
-    answer = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", LIST], env=os.environ | {"PYTHONPATH": str(library)},
         cwd=tmp_path, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert answer.returncode == 0, answer.stderr
-    assert sorted(json.loads(answer.stdout)) == sorted(load_pods.LIBRARY_FILES)
+    assert result.returncode == 0, result.stderr
+    assert sorted(json.loads(result.stdout)) == sorted(load_pods.LIBRARY_FILES)

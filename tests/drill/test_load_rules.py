@@ -24,15 +24,15 @@ def test_seed_determines_the_order():
 
 
 def test_kinds_and_queues_are_evenly_distributed():
-    kinds = Counter(one.kind for one in orders(PLAN))
+    kinds = Counter(order.kind for order in orders(PLAN))
     assert set(kinds) == set(JobKind)
     assert min(kinds.values()) > 70  # of 100 expected
-    assert min(Counter(one.queue for one in orders(PLAN)).values()) > 200
+    assert min(Counter(order.queue for order in orders(PLAN)).values()) > 200
 
 
 def test_excluded_kind_is_never_generated():
     plan = msgspec.structs.replace(PLAN, mix=(JobKind.PLAIN, JobKind.PLAIN, JobKind.FLOW))
-    kinds = Counter(one.kind for one in orders(plan))
+    kinds = Counter(order.kind for order in orders(plan))
     assert set(kinds) == {JobKind.PLAIN, JobKind.FLOW}
     assert kinds[JobKind.PLAIN] > kinds[JobKind.FLOW]
 
@@ -44,12 +44,12 @@ def test_plan_round_trips_and_hides_its_password():
 
 
 def test_each_job_kind_has_its_options():
-    for one in orders(PLAN):
-        assert (one.delay > 0) == (one.kind is JobKind.DELAYED)
-        assert (one.priority > 0) == (one.kind is JobKind.PRIORITISED)
-        assert (one.failures > 0) == (one.kind is JobKind.RETRIED)
-        assert one.delay <= PLAN.longest_delay
-        assert one.failures <= PLAN.most_failures
+    for order in orders(PLAN):
+        assert (order.delay > 0) == (order.kind is JobKind.DELAYED)
+        assert (order.priority > 0) == (order.kind is JobKind.PRIORITISED)
+        assert (order.failures > 0) == (order.kind is JobKind.RETRIED)
+        assert order.delay <= PLAN.longest_delay
+        assert order.failures <= PLAN.most_failures
 
 
 @pytest.mark.parametrize(

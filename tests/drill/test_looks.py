@@ -20,7 +20,7 @@ def test_reports_last_sample_before_a_kill(tmp_path, appendonly):
         began = time.time_ns() // 1_000_000
         looks = FsyncWatch(Address(LOOPBACK, server.port))
         os.kill(server.process.pid, signal.SIGKILL)
-        last = looks.last()
+        last = looks.read_last_sample()
     assert replace(last, at=None) == FsyncSample(0, pending=False, late=0)
     if appendonly == "no":
         assert last.at is None
@@ -34,4 +34,4 @@ def test_unresponsive_server_gives_no_sample(tmp_path):
         port = server.port
         server.process.kill()
         server.process.wait()
-        assert FsyncWatch(Address(LOOPBACK, port)).last() == FsyncSample()
+        assert FsyncWatch(Address(LOOPBACK, port)).read_last_sample() == FsyncSample()

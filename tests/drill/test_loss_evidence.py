@@ -31,8 +31,8 @@ SERVED = AT + 100
 def judge(*parts: Event | SurveyedJob) -> Outcome:
     """Judge a drill in which one more job was done."""
     seen = left(*parts)
-    told = account(seen.events, seen.survey)
-    return Outcome(tuple(verdict.judge_account(told, seen.survey.at, Timing(0, 0))))
+    accounting = account(seen.events, seen.survey)
+    return Outcome(tuple(verdict.judge_account(accounting, seen.survey.at, Timing(0, 0))))
 
 
 def left(*parts: Event | SurveyedJob) -> drills.Drill:
@@ -73,17 +73,17 @@ def test_buffered_jobs_may_be_lost_within_the_window(pending):
 def test_stall_before_the_kill_widens_the_window(unwritten):
     """Its 2 s are those in which it runs; a busy machine or a write may stop it."""
     killed, served = kill(*unwritten, read=bool(unwritten), pending=True)
-    for answered_at, found in ((9_500, Verdict.UNKNOWN), (9_501, Verdict.FAIL)):
+    for answered_at, expected in ((9_500, Verdict.UNKNOWN), (9_501, Verdict.FAIL)):
         seen = structs.replace(killed, answered_at=answered_at)
-        assert judge(*lost(7_500), seen, served).verdict is found
+        assert judge(*lost(7_500), seen, served).verdict is expected
 
 
 def test_earlier_delayed_fsync_is_not_evidence():
     killed, served = drills.killed(1, AT, delayed=1)
     assert judge(*lost(8_500), killed, served).verdict is Verdict.FAIL
-    for rose, found in ((1, Verdict.PASS), (0, Verdict.FAIL)):
+    for rose, expected in ((1, Verdict.PASS), (0, Verdict.FAIL)):
         known = structs.replace(killed, late_fsyncs=rose)
-        assert judge(*lost(8_500), known, served).verdict is found
+        assert judge(*lost(8_500), known, served).verdict is expected
 
 
 @pytest.mark.parametrize(
@@ -137,9 +137,9 @@ def test_unwritten_job_is_lost_to_the_kill_even_if_a_worker_continues():
 
 def test_job_that_survived_one_kill_was_not_buffered():
     """Whatever mended the files in between took it."""
-    again = kill("lost", at=AT + 1_000, number=2)
-    assert judge(*lost(AT - 10), *kill(), *again).verdict is Verdict.FAIL
-    assert judge(*lost(AT + 200), *kill(), *again).verdict is Verdict.PASS
+    second_kill = kill("lost", at=AT + 1_000, number=2)
+    assert judge(*lost(AT - 10), *kill(), *second_kill).verdict is Verdict.FAIL
+    assert judge(*lost(AT + 200), *kill(), *second_kill).verdict is Verdict.PASS
 
 
 def test_finishing_after_the_kill_does_not_prove_the_job_survived():
@@ -205,17 +205,17 @@ def test_id_reuse_stays_the_cause_after_another_kill():
 
 def test_id_reuse_after_a_lost_volume_excuses_nothing():
     before = [
-        one
+        event
         for number in range(1, 21)
-        for one in (
+        for event in (
             *drills.acknowledged(f"old{number}", 9_000 + number, str(number)),
             drills.done(f"old{number}", 9_500 + number, job_id=str(number)),
         )
     ]
     after = [
-        one
+        event
         for number in range(1, 21)
-        for one in drills.acknowledged(f"new{number}", 11_000 + number, str(number))
+        for event in drills.acknowledged(f"new{number}", 11_000 + number, str(number))
     ]
     empty = Destroyed(AT, 1, 1000, everything=True)
     assert judge(*before, *kill(read=False), empty, *after).verdict is Verdict.FAIL

@@ -29,14 +29,14 @@ DELAY = 0.05
 
 @pytest.fixture
 def rig(tmp_path):
-    with rigged(tmp_path, RigPlan(server="embedded")) as one:
-        yield one
+    with rigged(tmp_path, RigPlan(server="embedded")) as test_rig:
+        yield test_rig
 
 
 @pytest.fixture
 def proxy(rig):
-    with Proxy(rig.address.port) as one:
-        yield one
+    with Proxy(rig.address.port) as test_proxy:
+        yield test_proxy
 
 
 def through(proxy, **options):
@@ -45,39 +45,39 @@ def through(proxy, **options):
 
 def test_proxy_forwards_bytes_unchanged(proxy):
     value = bytes(range(256)) * 40_000  # more than a socket holds
-    with through(proxy) as link, through(proxy) as other:
-        assert link.call("SET", "large", value) == b"OK"
+    with through(proxy) as conn, through(proxy) as other:
+        assert conn.call("SET", "large", value) == b"OK"
         assert other.call("GET", "large") == value
 
 
 def test_latency_applies_in_both_directions(proxy):
-    with through(proxy) as link:
+    with through(proxy) as conn:
         proxy.delay = DELAY
         began = time.monotonic()
-        link.call("PING")
+        conn.call("PING")
         assert time.monotonic() - began > 1.8 * DELAY
 
 
 def test_command_runs_although_its_reply_is_dropped(rig, proxy):
-    link = through(proxy)
-    proxy.swallow()
-    link.send(("INCR", "n"))
+    conn = through(proxy)
+    proxy.drop_replies()
+    conn.send(("INCR", "n"))
     assert wait_for(lambda: rig.call("GET", "n") == b"1", 5)
     assert wait_for(lambda: proxy.swallowed > 0, 5)
-    proxy.cut()
+    proxy.reset_connections()
     with pytest.raises(TargetError):
-        link.receive()
+        conn.receive()
     assert proxy.cut_off == 1
-    with through(proxy) as again:
-        assert again.call("GET", "n") == b"1"
+    with through(proxy) as new_conn:
+        assert new_conn.call("GET", "n") == b"1"
 
 
 def test_closing_one_side_closes_the_other(rig, proxy):
-    with through(proxy) as link:
-        named = link.call("CLIENT", "ID")
+    with through(proxy) as conn:
+        named = conn.call("CLIENT", "ID")
         assert rig.call("CLIENT", "KILL", "ID", str(named)) == 1
         with pytest.raises(TargetError):
-            link.call("PING")
+            conn.call("PING")
     before = int(rig.info()["connected_clients"])
     through(proxy).close()
     assert wait_for(lambda: int(rig.info()["connected_clients"]) <= before, 5)
@@ -88,8 +88,8 @@ def test_proxy_works_again_after_a_server_restart(rig, proxy):
     with pytest.raises(TargetError):
         through(proxy)
     rig.start()
-    with through(proxy) as link:
-        assert link.call("PING") == b"PONG"
+    with through(proxy) as conn:
+        assert conn.call("PING") == b"PONG"
 
 
 def test_injects_latency_and_disconnects(tmp_path):
@@ -109,8 +109,8 @@ def test_injects_latency_and_disconnects(tmp_path):
 def ask(address, stop):
     while not stop.is_set():
         try:
-            with Link(address) as link:
-                link.call("INCR", "n")
+            with Link(address) as conn:
+                conn.call("INCR", "n")
         except TargetError:
             continue
 
@@ -120,10 +120,10 @@ def test_journal_alone_undoes_packet_dropping(tmp_path):
     with rigged(tmp_path / "one", RigPlan(server="embedded")) as rig:
         journal = Journal(tmp_path)
         wall = Firewall(rig.address.port, journal)
-        wall.drop()
+        wall.block()
         with pytest.raises(TargetError):
             Link(rig.address, reply_seconds=0.2)
-        assert wall.dropped() > 0
+        assert wall.count_dropped_packets() > 0
         assert wall.name in tables()
         journal.close()  # as `sturdis drill undo` does it
         assert wall.name not in tables()
@@ -132,10 +132,10 @@ def test_journal_alone_undoes_packet_dropping(tmp_path):
 
 @pytest.mark.tier("firewall")
 def test_reports_kernel_error_for_a_rejected_rule(tmp_path):
-    with Journal(tmp_path) as journal, pytest.raises(DrillError) as refused:
-        Firewall(70_000, journal).drop()
-    assert refused.value.code == "drill.lacking"
-    assert "70000" in refused.value.why
+    with Journal(tmp_path) as journal, pytest.raises(DrillError) as exc_info:
+        Firewall(70_000, journal).block()
+    assert exc_info.value.code == "drill.lacking"
+    assert "70000" in exc_info.value.why
 
 
 @pytest.mark.tier("firewall")
@@ -172,8 +172,8 @@ def test_timeout_is_not_counted_as_a_refusal(sent, ends, told):
 
 
 def tables():
-    told = subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=True)
-    return told.stdout
+    result = subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=True)
+    return result.stdout
 
 
 @pytest.mark.tier("prlimit")

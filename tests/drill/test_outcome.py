@@ -25,10 +25,10 @@ def concluded(
     figures: dict[str, float | None] | None = None,
     found: tuple[tuple[Verdict, str], ...] = (),
 ):
-    left = drills.drill(*drills.acknowledged("fine", 5), drills.done("fine"), *parts)
+    drill = drills.drill(*drills.acknowledged("fine", 5), drills.done("fine"), *parts)
     scenario = msgspec.structs.replace(SCENARIO, expect=expected or Expected())
-    survey = None if found else left.survey
-    return drill_verdict.conclude(scenario, left.events, RunResult(survey, figures or {}, found))
+    survey = None if found else drill.survey
+    return drill_verdict.conclude(scenario, drill.events, RunResult(survey, figures or {}, found))
 
 
 def excused():
@@ -67,12 +67,15 @@ def test_id_reuse_losses_must_be_allowed_or_expected():
         *drills.acknowledged("old", 9_500, "7"), *drills.killed(1, 10_000, pending=True),
         *drills.acknowledged("new", 10_200, "7"), drills.done("old", 10_300, job_id="7"),
     )  # fmt: skip
-    told = concluded(*parts, expected=Expected(AllowedLoss.NONE))
-    assert (told.verdict, told.reasons[0]) == (Verdict.FAIL, "lost_to_reused_ids 1, but expected 0")
-    assert any(line.startswith("Reused IDs    1 ") for line in report.outcome_lines(told))
+    outcome = concluded(*parts, expected=Expected(AllowedLoss.NONE))
+    assert (outcome.verdict, outcome.reasons[0]) == (
+        Verdict.FAIL,
+        "lost_to_reused_ids 1, but expected 0",
+    )
+    assert any(line.startswith("Reused IDs    1 ") for line in report.outcome_lines(outcome))
     assert concluded(*parts, expected=Expected(AllowedLoss.WINDOW)).verdict is Verdict.PASS
-    few = Expected(AllowedLoss.WINDOW, {"lost_to_reused_ids": Expectation(at_most=0)})
-    assert concluded(*parts, expected=few).verdict is Verdict.FAIL
+    no_reuse = Expected(AllowedLoss.WINDOW, {"lost_to_reused_ids": Expectation(at_most=0)})
+    assert concluded(*parts, expected=no_reuse).verdict is Verdict.FAIL
 
 
 @pytest.mark.parametrize(
@@ -96,35 +99,35 @@ def test_the_ledgers_own_figures_can_be_expected():
 
 def test_aborted_run_is_judged_by_its_error_and_not_its_figures():
     expected = Expected(figures={"kills": Expectation(equals=3)})
-    found = ((Verdict.FAIL, "after fault 1: it did not serve"),)
-    told = concluded(expected=expected, figures={"kills": 1.0}, found=found)
-    assert told.found == found
-    assert told.figures == {"kills": 1.0}
+    reasons = ((Verdict.FAIL, "after fault 1: it did not serve"),)
+    outcome = concluded(expected=expected, figures={"kills": 1.0}, found=reasons)
+    assert outcome.found == reasons
+    assert outcome.figures == {"kills": 1.0}
 
 
 def test_the_worst_reason_comes_first():
     expected = Expected(figures={"b": Expectation(equals=1), "a": Expectation(equals=1)})
-    told = concluded(expected=expected, figures={"a": 2.0})
-    verdicts = [verdict for verdict, _reason in told.found]
+    outcome = concluded(expected=expected, figures={"a": 2.0})
+    verdicts = [verdict for verdict, _reason in outcome.found]
     assert verdicts == [Verdict.FAIL, Verdict.UNKNOWN, Verdict.PASS]
-    assert told.verdict is Verdict.FAIL
+    assert outcome.verdict is Verdict.FAIL
 
 
 def test_longest_fsync_widens_the_window():
-    told = concluded(figures={"longest_fsync": 3.0})
-    assert told.timing.window == 4000
+    outcome = concluded(figures={"longest_fsync": 3.0})
+    assert outcome.timing.loss_window_ms == 4000
 
 
 def test_drill_without_observations_is_unknown():
-    told = drill_verdict.conclude(SCENARIO, (), RunResult(None))
-    assert told.verdict is Verdict.UNKNOWN
+    outcome = drill_verdict.conclude(SCENARIO, (), RunResult(None))
+    assert outcome.verdict is Verdict.UNKNOWN
 
 
 def test_phases_are_not_job_events():
-    told = concluded(Phase(1, PhaseName.STEADY, 0, 4))
-    assert told.verdict is Verdict.PASS
+    outcome = concluded(Phase(1, PhaseName.STEADY, 0, 4))
+    assert outcome.verdict is Verdict.PASS
 
 
 def test_skipped_drill_is_unknown_with_all_reasons():
-    told = drill_verdict.not_run(["preload: no cc", "node: none"])
-    assert (told.verdict, told.reasons) == (Verdict.UNKNOWN, ("preload: no cc", "node: none"))
+    outcome = drill_verdict.not_run(["preload: no cc", "node: none"])
+    assert (outcome.verdict, outcome.reasons) == (Verdict.UNKNOWN, ("preload: no cc", "node: none"))

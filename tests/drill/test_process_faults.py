@@ -47,9 +47,9 @@ class Writer:
 
     def _write(self) -> None:
         while not self._end.wait(PAUSE):
-            with contextlib.suppress(SturdisError), Link(self._rig.address) as link:
+            with contextlib.suppress(SturdisError), Link(self._rig.address) as conn:
                 while not self._end.wait(PAUSE):
-                    number = link.call("INCR", "n")
+                    number = conn.call("INCR", "n")
                     if isinstance(number, int):
                         self.acknowledged.append((time.time(), number))
 
@@ -89,24 +89,24 @@ def due(writer: Writer, killed: Killed) -> int:
 @pytest.mark.parametrize("moment", Moment)
 def test_kill_on_a_fast_disk_loses_nothing(moment, tmp_path):
     with faulty(tmp_path, fault_options.Kill(moment=moment), "embedded") as fault:
-        with Link(fault.rig.address) as link:
-            link.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
+        with Link(fault.rig.address) as conn:
+            conn.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
         with Writer(fault.rig).running() as writer:
             killed, *_more = fault.inject(1)
             assert isinstance(killed, Killed)
-            least = due(writer, killed)
+            minimum = due(writer, killed)
             (served,) = fault.undo(1, PATIENCE)
         assert isinstance(served, Served)
         assert served.at >= killed.at
-        assert kept(fault.rig) >= least
+        assert kept(fault.rig) >= minimum
         assert fault.figures().get("unmet", 0) == 0  # a kill at any moment misses nothing
         assert fault.undo(1, PATIENCE) == ()  # nothing is broken any more
 
 
 def test_guard_removes_rewrite_leftovers_and_keeps_the_chain(tmp_path):
     with faulty(tmp_path, fault_options.Kill(moment=Moment.REWRITE), "embedded") as fault:
-        with Link(fault.rig.address) as link:
-            link.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
+        with Link(fault.rig.address) as conn:
+            conn.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
         fault.inject(1)
         fault.undo(1, PATIENCE)
         figures = fault.figures()
@@ -117,8 +117,8 @@ def test_guard_removes_rewrite_leftovers_and_keeps_the_chain(tmp_path):
 def test_rewrite_leftovers_stay_without_the_guard(tmp_path):
     options = fault_options.Kill(moment=Moment.REWRITE)
     with faulty(tmp_path, options, "embedded", guarded=False) as fault:
-        with Link(fault.rig.address) as link:
-            link.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
+        with Link(fault.rig.address) as conn:
+            conn.call_all([("SET", f"key:{number}", "x" * 100) for number in range(500)])
         fault.inject(1)
         fault.undo(1, PATIENCE)
         figures = fault.figures()
@@ -149,12 +149,12 @@ def test_power_cut_loses_at_most_the_window_and_reports_it(tmp_path):
                 killed, cut = fault.inject(number)
             assert isinstance(cut, PowerCut)
             fault.undo(number, PATIENCE)
-            here = kept(fault.rig)
-            lost.append(writer.last - here)
+            counter = kept(fault.rig)
+            lost.append(writer.last - counter)
             synced_at = (cut.synced_at or 0) / 1000  # 0: the first fsync is still to come
-            assert here >= writer.older_than(min(synced_at, killed.at / 1000 - 2))
+            assert counter >= writer.older_than(min(synced_at, killed.at / 1000 - 2))
             # During an fsync a server holds back what it writes: that is in no file to be cut.
-            held_back = synced_at and here >= writer.older_than(synced_at)
+            held_back = synced_at and counter >= writer.older_than(synced_at)
             assert bool(cut.lost) or not lost[-1] or held_back
             assert cut.lost <= cut.unsynced
     assert any(lost)
@@ -206,9 +206,9 @@ def test_kill_during_slow_fsync_loses_buffered_writes(tmp_path):
             assert killed.fsync_pending
             assert killed.delayed_fsyncs
             fault.undo(number, PATIENCE)
-            here = kept(fault.rig)
-            assert here >= writer.older_than(killed.at / 1000 - 3.5)
-            lost.append(writer.last - here)
+            counter = kept(fault.rig)
+            assert counter >= writer.older_than(killed.at / 1000 - 3.5)
+            lost.append(writer.last - counter)
         longest = fault.figures()["longest_fsync"]
     assert any(lost)
     assert longest is not None
@@ -224,8 +224,8 @@ def test_writes_resume_after_failed_fsyncs_and_survive_a_kill(number, tmp_path):
             fault.inject(number)
             assert fault.figures()["unmet"] == 0
             refused_at = writer.last
-            told = fault.undo(number, PATIENCE)
-        assert [type(one) for one in told] == [Killed, Served]
+            events = fault.undo(number, PATIENCE)
+        assert [type(event) for event in events] == [Killed, Served]
         assert kept(fault.rig) >= refused_at
         figures = fault.figures()
         assert sum(value or 0 for name, value in figures.items() if name.startswith("healed")) == 1
@@ -260,22 +260,22 @@ def test_full_disk_loses_only_unwritten_jobs_and_lists_them(tmp_path):
 def test_repair_removes_zeros_of_a_short_write_after_a_rewrite(tmp_path):
     with (
         faulty(tmp_path, fault_options.DiskFull(), "embedded") as fault,
-        Link(fault.rig.address) as link,
+        Link(fault.rig.address) as conn,
     ):
         large = "redis.call('set', 'large', ARGV[1]); return redis.call('incr', 'n')"
-        link.call("SET", "a", "b")  # the rest of its page has room
+        conn.call("SET", "a", "b")  # the rest of its page has room
         filler = fault.rig.data / "filler"
         with contextlib.suppress(OSError), filler.open("wb", buffering=0) as file:
             while True:
                 file.write(bytes(4096))
-        assert link.call("EVAL", large, 0, "x" * 20_000) == 1
-        wait_until(fault.refuses_writes, "writes to be refused")
+        assert conn.call("EVAL", large, 0, "x" * 20_000) == 1
+        wait_until(fault.is_rejecting_writes, "writes to be refused")
         filler.unlink()
-        wait_until(lambda: not fault.refuses_writes(), "writes to come back")
-        assert link.call("EVAL", large, 0, "y") == 2
+        wait_until(lambda: not fault.is_rejecting_writes(), "writes to come back")
+        assert conn.call("EVAL", large, 0, "y") == 2
         fault.rig.kill(1)
         fault.down = True
-        increment = fault.rig.increment().read_bytes()
+        increment = fault.rig.find_last_incremental_aof().read_bytes()
         assert b"\r\n" + bytes(1000) in increment
         fault.undo(1, PATIENCE)
         assert fault.figures()["repaired"] == 1
@@ -289,9 +289,9 @@ def test_rewrite_on_a_full_disk_keeps_old_files_valid(tmp_path):
         with Writer(fault.rig).running() as writer:
             (killed,) = fault.inject(1)
             assert isinstance(killed, Killed)
-            least = due(writer, killed)
+            minimum = due(writer, killed)
             fault.undo(1, PATIENCE)
-        assert kept(fault.rig) >= least
+        assert kept(fault.rig) >= minimum
         figures = fault.figures()
         names = ("unmet", "reads_refused", "temporary_files_left", "rewrites_refused")
         assert [figures[name] for name in names] == [0, 0, 0, 0]

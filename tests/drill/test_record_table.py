@@ -17,17 +17,21 @@ KILLS = Batch("kill-9", "redis 7.0.15", 1, 50, Verdict.PASS, 1000, 0, 0, 0, 0)
 
 
 def cells(row: str) -> list[str]:
-    return [one.strip() for one in row.strip("|").split("|")]
+    return [cell.strip() for cell in row.strip("|").split("|")]
 
 
 def test_the_batches_of_a_drill_are_one_row():
-    some = [msgspec.structs.replace(KILLS, seed=seed) for seed in range(20)]
-    head, line, row = tables.summary_rows(some, tables.RECORD_COLUMNS)
-    seen = dict(zip(cells(head), cells(row), strict=True))
+    batches = [msgspec.structs.replace(KILLS, seed=seed) for seed in range(20)]
+    head, line, row = tables.summary_rows(batches, tables.RECORD_COLUMNS)
+    by_column = dict(zip(cells(head), cells(row), strict=True))
     assert set(cells(line)) == {"---"}
-    assert (seen["rounds"], seen["acknowledged"], seen["LOST"]) == ("1,000", "20,000", "0")
-    assert seen["95% bound"] == "0.30%"
-    assert seen["verdicts"] == "20 pass"
+    assert (by_column["rounds"], by_column["acknowledged"], by_column["LOST"]) == (
+        "1,000",
+        "20,000",
+        "0",
+    )
+    assert by_column["95% bound"] == "0.30%"
+    assert by_column["verdicts"] == "20 pass"
 
 
 def test_lossy_round_widens_the_bound_and_excused_loss_is_shown():
@@ -36,22 +40,22 @@ def test_lossy_round_widens_the_bound_and_excused_loss_is_shown():
         oldest=1200, duplicates={"redelivery": 4, "replay": 1, "double add": 2},
     )  # fmt: skip
     head, _line, row = tables.summary_rows([KILLS, bad], tables.RECORD_COLUMNS)
-    seen = dict(zip(cells(head), cells(row), strict=True))
-    assert (seen["LOST"], seen["excused"], seen["oldest"]) == ("3", "2", "1.20s")
-    assert seen["95% bound"] == "4.66%"
-    assert seen["duplicates"] == "7"
-    assert seen["verdicts"] == "1 pass, 1 fail"
+    by_column = dict(zip(cells(head), cells(row), strict=True))
+    assert (by_column["LOST"], by_column["excused"], by_column["oldest"]) == ("3", "2", "1.20s")
+    assert by_column["95% bound"] == "4.66%"
+    assert by_column["duplicates"] == "7"
+    assert by_column["verdicts"] == "1 pass, 1 fail"
 
 
 def test_each_drill_has_one_row_for_all_servers_in_a_fixed_order():
     servers = ("valkey 9.1.2", "redis 8.0.2")
-    some = [
+    batches = [
         msgspec.structs.replace(KILLS, drill=drill, server=server)
         for server in servers
         for drill in ("power-cut", "kill-9")
     ]
-    rows = tables.summary_rows(some, tables.RECORD_COLUMNS)[2:]
-    assert rows == tables.summary_rows(some[::-1], tables.RECORD_COLUMNS)[2:]
+    rows = tables.summary_rows(batches, tables.RECORD_COLUMNS)[2:]
+    assert rows == tables.summary_rows(batches[::-1], tables.RECORD_COLUMNS)[2:]
     assert [cells(row)[:2] for row in rows] == [["kill-9", "100"], ["power-cut", "100"]]
 
 
@@ -97,19 +101,19 @@ BATCHES = st.builds(
 @given(st.lists(BATCHES))
 def test_log_returns_the_latest_of_each_batch(some):
     read = results.decode(map(results.encode, some))
-    assert {one.key: one for one in read} == {one.key: one for one in some}
-    assert len(read) == len({one.key for one in some})
+    assert {batch.key: batch for batch in read} == {batch.key: batch for batch in some}
+    assert len(read) == len({batch.key for batch in some})
 
 
 @pytest.mark.slow
 @given(st.lists(BATCHES, min_size=1), st.data())
 def test_truncated_log_keeps_complete_lines(some, data):
-    whole = b"".join(map(results.encode, some))
-    cut = data.draw(st.integers(0, len(whole) - 1))
-    lines = whole[:cut].splitlines(keepends=True)
-    read = {one.key for one in results.decode(lines)}
-    before = some[: whole[:cut].count(b"\n")]
-    assert {one.key for one in before} <= read <= {one.key for one in some}
+    log = b"".join(map(results.encode, some))
+    cut = data.draw(st.integers(0, len(log) - 1))
+    lines = log[:cut].splitlines(keepends=True)
+    read = {batch.key for batch in results.decode(lines)}
+    before = some[: log[:cut].count(b"\n")]
+    assert {batch.key for batch in before} <= read <= {batch.key for batch in some}
 
 
 def test_ignores_invalid_batches():

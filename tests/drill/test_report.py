@@ -39,8 +39,8 @@ RUN = StoredRun(
 
 
 def told(*parts) -> Report:
-    left = drills.drill(*parts)
-    return drill_report.report(RUN, left.events, left.survey, "/runs/x")
+    drill = drills.drill(*parts)
+    return drill_report.report(RUN, drill.events, drill.survey, "/runs/x")
 
 
 def one_lost_one_doubled() -> Report:
@@ -65,7 +65,7 @@ def test_each_lost_and_each_doubled_job_is_listed_with_its_cause():
 
 def test_the_time_line_counts_in_steps_of_100_ms():
     report = one_lost_one_doubled()
-    assert [one.acknowledged for one in report.buckets[:10]] == [1, 1, 0, 0, 0, 0, 0, 0, 0, 1]
+    assert [bucket.acknowledged for bucket in report.buckets[:10]] == [1, 1, 0, 0, 0, 0, 0, 0, 0, 1]
     assert (report.buckets[9].in_doubt, report.buckets[10].refused) == (1, 1)
     assert report.buckets[13].done == 1
 
@@ -75,11 +75,11 @@ def test_the_time_line_counts_in_steps_of_100_ms():
 def test_timeline_counts_each_event_once(drill):
     report = drill_report.report(RUN, drill.events, drill.survey, "/runs/x")
     assert report.account
-    assert sum(one.acknowledged for one in report.buckets) == len(report.account.entries)
+    assert sum(bucket.acknowledged for bucket in report.buckets) == len(report.account.entries)
     for name, kind in (("done", Done), ("refused", Rejected), ("in_doubt", InDoubt)):
         happened = {event for event in drill.events if isinstance(event, kind)}
-        assert sum(getattr(one, name) for one in report.buckets) == len(happened)
-    lost = {entry.uuid for entry in report.account.of(Fate.LOST)}
+        assert sum(getattr(bucket, name) for bucket in report.buckets) == len(happened)
+    lost = {entry.uuid for entry in report.account.filter_by_outcome(Fate.LOST)}
     assert {job.uuid for job in report.lost if ": lost " in job.what} == lost
 
 
@@ -103,7 +103,7 @@ class Strict(HTMLParser):
 
 def rows(page: str, identity: str) -> list[list[str]]:
     root = ET.fromstring(page.removeprefix("<!DOCTYPE html>"))  # noqa: S314  our own
-    (table,) = (one for one in root.iter("table") if one.get("id") == identity)
+    (table,) = (element for element in root.iter("table") if element.get("id") == identity)
     return [["".join(cell.itertext()) for cell in row] for row in table.iter("tr")][1:]
 
 
@@ -135,7 +135,7 @@ def test_the_curve_has_a_point_for_each_step():
     heights = [float(point.split(",")[1]) for point in points.split()][::2]
     assert len(heights) == len(report.buckets)
     busy = [height < max(heights) for height in heights]
-    assert busy == [bool(one.acknowledged) for one in report.buckets]
+    assert busy == [bool(bucket.acknowledged) for bucket in report.buckets]
 
 
 def test_each_phase_is_shaded_and_named():
@@ -165,4 +165,4 @@ def test_a_run_without_load_is_reported_too():
 def test_an_acknowledgement_that_was_written_twice_counts_once():
     job = drills.acknowledged("a", 50)
     report = told(*job, Acknowledged(80, "a", "1"), drills.done("a"))
-    assert sum(one.acknowledged for one in report.buckets) == 1
+    assert sum(bucket.acknowledged for bucket in report.buckets) == 1

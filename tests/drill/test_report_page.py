@@ -73,11 +73,11 @@ def page(tmp_path_factory):
     folder = tmp_path_factory.mktemp("page")
     environ = os.environ | {"XDG_STATE_HOME": str(folder / "state")}
     short = ("--seed", "1", "--server", "embedded", "--target", "local")
-    ran = sturdis("drill", "run", "power-cut", *short, env=environ)
-    assert ran.returncode in {0, 1, 3}, ran
+    result = sturdis("drill", "run", "power-cut", *short, env=environ)
+    assert result.returncode in {0, 1, 3}, result
     path = folder / "report.html"
     assert sturdis("drill", "report", "--html", str(path), env=environ).returncode == 0
-    return path, ran.stdout.partition(":")[0]
+    return path, result.stdout.partition(":")[0]
 
 
 def seen(page, tmp_path, width: int, *, dark: bool) -> Any:
@@ -86,20 +86,20 @@ def seen(page, tmp_path, width: int, *, dark: bool) -> Any:
     looked_at = tmp_path / "looked_at.html"
     looked_at.write_text(FRAME.format(width=width, page=framed))
     scheme = f"--blink-settings=preferredColorScheme={0 if dark else 1}"
-    drawn = browser.draw(looked_at.as_uri(), tmp_path / "picture.png", tmp_path, scheme)
-    (told,) = re.findall(r'<pre id="told">([A-Za-z0-9+/=]+)</pre>', drawn)
-    return json.loads(base64.b64decode(told))
+    dom = browser.draw(looked_at.as_uri(), tmp_path / "picture.png", tmp_path, scheme)
+    (encoded,) = re.findall(r'<pre id="told">([A-Za-z0-9+/=]+)</pre>', dom)
+    return json.loads(base64.b64decode(encoded))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("width", "dark"), [(NARROW, False), (WIDE, True)])
 def test_page_fits_any_screen(page, tmp_path, width, dark):
     path, verdict = page
-    told = seen(path, tmp_path, width, dark=dark)
-    assert told["title"] == f"power-cut: {verdict}"
-    assert told["dark"] is dark
-    assert (told["scripts"], told["fetched"]) == (1, 0)  # the script that looks
-    assert told["wide"] <= told["seen"] == width
-    assert {"fault 1", "fault 3", "0s", "added/s", "settle"} <= set(told["texts"])
-    assert told["smallest"] >= 8
-    assert (told["outside"], told["covered"], told["pale"]) == ([], [], [])
+    layout = seen(path, tmp_path, width, dark=dark)
+    assert layout["title"] == f"power-cut: {verdict}"
+    assert layout["dark"] is dark
+    assert (layout["scripts"], layout["fetched"]) == (1, 0)  # the script that looks
+    assert layout["wide"] <= layout["seen"] == width
+    assert {"fault 1", "fault 3", "0s", "added/s", "settle"} <= set(layout["texts"])
+    assert layout["smallest"] >= 8
+    assert (layout["outside"], layout["covered"], layout["pale"]) == ([], [], [])

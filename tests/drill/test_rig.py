@@ -56,11 +56,11 @@ def test_guard_truncates_before_start_unless_disabled(guarded, tmp_path):
     with rigged(tmp_path, RigPlan(server="embedded", guarded=guarded)) as rig:
         rig.call("SET", "a", "b")
         rig.kill(1)
-        with rig.increment().open("ab") as file:
+        with rig.find_last_incremental_aof().open("ab") as file:
             file.write(HALF)
         rig.start()
         assert rig.call("GET", "a") == b"b"
-        cuts = [one.cut.size for one in rig.guarded if one.cut]
+        cuts = [result.cut.size for result in rig.guarded if result.cut]
     assert cuts == ([len(HALF)] if guarded else [])
 
 
@@ -69,35 +69,37 @@ def test_does_not_start_when_the_guard_refuses(tmp_path):
     with rigged(tmp_path, EMBEDDED) as rig:
         rig.call("SET", "a", "b")
         rig.kill(1)
-        rig.increment().write_bytes(b"damaged" + rig.increment().read_bytes())
-        with pytest.raises(DataError) as refused:
+        rig.find_last_incremental_aof().write_bytes(
+            b"damaged" + rig.find_last_incremental_aof().read_bytes()
+        )
+        with pytest.raises(DataError) as exc_info:
             rig.start()
-    assert refused.value.code == "data.corrupt"
+    assert exc_info.value.code == "data.corrupt"
 
 
 @pytest.mark.tier("embedded")
 def test_reports_server_exit_with_its_log(tmp_path):
     plan = RigPlan(server="embedded", settings={"no-such-setting": "1"})
-    with pytest.raises(DrillError) as ended, rigged(tmp_path, plan):
+    with pytest.raises(DrillError) as exc_info, rigged(tmp_path, plan):
         pass
-    assert ended.value.code == "drill.not_served"
-    assert "no-such-setting" in ended.value.why
+    assert exc_info.value.code == "drill.not_served"
+    assert "no-such-setting" in exc_info.value.why
 
 
 @pytest.mark.tier("embedded")
 def test_reports_startup_timeout(tmp_path):
     with rigged(tmp_path, EMBEDDED) as rig:
         entry = rig.freeze()
-        with pytest.raises(DrillError) as silent:
-            rig.wait_until_served(0.05)
-        assert silent.value.code == "drill.not_served"
+        with pytest.raises(DrillError) as exc_info:
+            rig.wait_until_ready(0.05)
+        assert exc_info.value.code == "drill.not_served"
         assert entry
 
 
 def test_rejects_missing_server(tmp_path):
-    with pytest.raises(ServerError) as missing, rigged(tmp_path, RigPlan(server="/no/server")):
+    with pytest.raises(ServerError) as exc_info, rigged(tmp_path, RigPlan(server="/no/server")):
         pass
-    assert missing.value.code == "server.missing"
+    assert exc_info.value.code == "server.missing"
 
 
 @pytest.mark.tier("embedded")
@@ -106,11 +108,11 @@ def test_rejects_server_that_cannot_read_the_data(tmp_path):
     redis = matrix.ROWS[0].server
     with rigged(tmp_path, EMBEDDED) as rig:
         rig.kill(1)
-        with pytest.raises(DataError) as refused:
-            rig.use(redis)
+        with pytest.raises(DataError) as exc_info:
+            rig.set_binary(redis)
         rig.start()
         assert rig.server.product == "valkey"
-    assert refused.value.code == "data.newer_server"
+    assert exc_info.value.code == "data.newer_server"
 
 
 @pytest.mark.tier("embedded")
@@ -120,8 +122,10 @@ def test_journal_stops_an_abandoned_rig(tmp_path):
     journal = Journal(run)
     rig = Rig(EMBEDDED, run / "rig", journal)
     rig.start()
-    noted = undo.still_open(journal.path.read_bytes())
-    assert [one.step.pid for one in noted if isinstance(one.step, undo.EndProcess)] == [rig.pid]
+    entries = undo.still_open(journal.path.read_bytes())
+    assert [entry.step.pid for entry in entries if isinstance(entry.step, undo.EndProcess)] == [
+        rig.pid
+    ]
     assert not drill_journal.left_behind(tmp_path)  # somebody holds it
     journal.close()
     with pytest.raises(TargetError):
@@ -133,11 +137,11 @@ def test_journal_stops_an_abandoned_rig(tmp_path):
 
 @pytest.mark.tier("embedded")
 def test_two_rigs_run_concurrently(tmp_path):
-    with rigged(tmp_path / "one", EMBEDDED) as one, rigged(tmp_path / "two", EMBEDDED) as two:
-        one.call("SET", "a", "1")
-        two.kill(1)
-        assert one.call("GET", "a") == b"1"
-        assert one.address != two.address
+    with rigged(tmp_path / "one", EMBEDDED) as first, rigged(tmp_path / "two", EMBEDDED) as second:
+        first.call("SET", "a", "1")
+        second.kill(1)
+        assert first.call("GET", "a") == b"1"
+        assert first.address != second.address
 
 
 @pytest.mark.tier("proc")
@@ -147,9 +151,11 @@ def test_port_is_outside_the_ephemeral_range():
 
 
 def test_port_is_never_allocated_twice():
-    given = [ports.free_port() for _ in range(600)]  # by chance alone, ten would be there twice
-    assert len({*given}) == len(given)
-    socket.create_server((ports.LOOPBACK, given[0])).close()
+    allocated_ports = [
+        ports.free_port() for _ in range(600)
+    ]  # by chance alone, ten would be there twice
+    assert len({*allocated_ports}) == len(allocated_ports)
+    socket.create_server((ports.LOOPBACK, allocated_ports[0])).close()
 
 
 @pytest.mark.tier("embedded")
@@ -177,9 +183,9 @@ def test_small_disk_contents_are_saved_with_the_log(tmp_path):
     with rigged(tmp_path, RigPlan(server="embedded", small_disk=8)) as rig:
         rig.call("SET", "a", "b")
         rig.stop()
-        written = rig.increment().read_bytes()
+        written = rig.find_last_incremental_aof().read_bytes()
     assert written.endswith(b"b\r\n")
-    assert rig.increment().read_bytes() == written
+    assert rig.find_last_incremental_aof().read_bytes() == written
     assert (rig.data / "server.log").stat().st_size > 0
     assert not list(rig.data.parent.glob("*.kept"))
 

@@ -55,8 +55,8 @@ def test_ignores_foreign_entries(uuid, entry):
     ],
 )
 def test_run_is_over_when_disconnected_or_too_old(age, connected, is_over):
-    found = own_keys.finished_runs([ONE], now=ONE.began + age, connected=connected)
-    assert found == ((ONE,) if is_over else ())
+    finished_runs = own_keys.finished_runs([ONE], now=ONE.began + age, connected=connected)
+    assert finished_runs == ((ONE,) if is_over else ())
 
 
 @given(st.lists(RUNS), st.integers(0, 2**40), st.none() | st.sets(st.integers(0, 20)))

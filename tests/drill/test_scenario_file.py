@@ -22,11 +22,11 @@ needs: [kill, small disk]
 
 
 def problems(text: str) -> str:
-    with pytest.raises(DrillError) as refused:
+    with pytest.raises(DrillError) as exc_info:
         scenario.read(text, source="mine.yaml")
-    assert refused.value.code == "drill.invalid"
-    assert "mine.yaml" in refused.value.what
-    return refused.value.why
+    assert exc_info.value.code == "drill.invalid"
+    assert "mine.yaml" in exc_info.value.what
+    return exc_info.value.why
 
 
 def test_file_overrides_defaults():
@@ -114,7 +114,7 @@ NUMBERS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [".nan", ".inf", "-1", "1.0e+18", "1000000000000000000"])
-@pytest.mark.parametrize(("before", "behind"), NUMBERS, ids=[one for one, _rest in NUMBERS])
+@pytest.mark.parametrize(("before", "behind"), NUMBERS, ids=[prefix for prefix, _rest in NUMBERS])
 def test_each_number_has_its_bounds(before, number, behind):
     other = "\n".join(line for line in KILL.splitlines() if not before.startswith(line[:6]))
     assert "line " in problems(f"{other}\n{before}{number}{behind}\n")

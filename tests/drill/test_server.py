@@ -21,9 +21,9 @@ pytestmark = pytest.mark.tier("embedded")
 def test_kill_records_preceding_fsyncs(appendonly, tmp_path):
     with (
         start_server(tmp_path / "data", "--appendonly", appendonly) as server,
-        LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as found,
+        LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as target,
     ):
-        killed = found.kill(3)
+        killed = target.kill(3)
         assert server.process.wait() == -signal.SIGKILL
     assert (killed.round, killed.pid) == (3, server.process.pid)
     assert (killed.delayed_fsyncs, killed.fsync_pending) == (0, False)
@@ -33,10 +33,10 @@ def test_kill_records_preceding_fsyncs(appendonly, tmp_path):
 def test_kill_of_unresponsive_server_records_no_observation(tmp_path):
     with (
         start_server(tmp_path / "data", "--appendonly", "yes") as server,
-        LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as found,
+        LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as target,
     ):
         server.process.send_signal(signal.SIGSTOP)
-        killed = found.kill(1)
+        killed = target.kill(1)
         assert server.process.wait() == -signal.SIGKILL
     assert (killed.delayed_fsyncs, killed.fsync_pending) == (None, None)
 
@@ -44,57 +44,57 @@ def test_kill_of_unresponsive_server_records_no_observation(tmp_path):
 def test_detects_restarted_server(tmp_path):
     with start_server(tmp_path / "data") as server:
         pids = [server.process.pid]
-        with LocalServer(Address(LOOPBACK, server.port), lambda: pids[-1]) as found:
-            killed = found.kill(1)
+        with LocalServer(Address(LOOPBACK, server.port), lambda: pids[-1]) as target:
+            killed = target.kill(1)
             server.process.wait()
-            with start_server(tmp_path / "data", port=server.port) as again:
-                pids.append(again.process.pid)
-                served = found.wait_until_served(1, 10)
-                assert found.kill(2).pid == again.process.pid
-    assert (served.round, served.pid) == (1, again.process.pid)
+            with start_server(tmp_path / "data", port=server.port) as restarted:
+                pids.append(restarted.process.pid)
+                served = target.wait_until_ready(1, 10)
+                assert target.kill(2).pid == restarted.process.pid
+    assert (served.round, served.pid) == (1, restarted.process.pid)
     assert served.at >= killed.at
 
 
 def test_a_server_that_does_not_come_back_ends_the_drill(tmp_path):
     with (
         start_server(tmp_path / "data") as server,
-        LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as found,
+        LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as target,
     ):
         with pytest.raises(DrillError) as alive:
-            found.wait_until_served(0, 0.1)  # the process before does not count
-        found.kill(1)
+            target.wait_until_ready(0, 0.1)  # the process before does not count
+        target.kill(1)
         with pytest.raises(DrillError) as gone:
-            found.wait_until_served(1, 0.1)
+            target.wait_until_ready(1, 0.1)
         server.process.wait()
         with pytest.raises(DrillError) as dead:
-            found.kill(2)
+            target.kill(2)
     assert dead.value.code == alive.value.code == gone.value.code == "drill.not_served"
 
 
 def test_silently_replaced_server_is_not_killed(tmp_path):
     with (
         start_server(tmp_path / "data") as server,
-        LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as found,
+        LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as target,
     ):
         server.kill()
-        with start_server(tmp_path / "data", port=server.port) as again:
+        with start_server(tmp_path / "data", port=server.port) as restarted:
             with pytest.raises(DrillError) as replaced:
-                found.kill(1)
-            assert again.call("PING") == b"PONG"
+                target.kill(1)
+            assert restarted.call("PING") == b"PONG"
     assert replaced.value.code == "drill.not_served"
 
 
 def test_unowned_server_is_never_killed(tmp_path):
-    says: list[int | None] = [None]
+    pids: list[int | None] = [None]
     with start_server(tmp_path / "data") as server:
         address = Address(LOOPBACK, server.port)
         with pytest.raises(DrillError) as unknown:
-            LocalServer(address, lambda: says[-1])
-        says.append(server.process.pid)
-        with LocalServer(address, lambda: says[-1]) as found:
-            says.append(None)  # its `up` ended meanwhile
+            LocalServer(address, lambda: pids[-1])
+        pids.append(server.process.pid)
+        with LocalServer(address, lambda: pids[-1]) as target:
+            pids.append(None)  # its `up` ended meanwhile
             with pytest.raises(DrillError) as ended:
-                found.kill(1)
+                target.kill(1)
             assert server.call("PING") == b"PONG"
     assert unknown.value.code == ended.value.code == "drill.not_ours"
 
@@ -114,7 +114,7 @@ def test_pid_reported_by_the_server_is_not_trusted(tmp_path):
 def test_up_server_is_owned_only_while_it_allows_drills():
     for options, allowed in (((), False), (("--drills",), True)):
         with running("--ephemeral", "--server", "embedded", *options) as up:
-            found = local_server.server_of_up(addresses.parse(up.url))
-            assert found == (up.server_pid if allowed else None)
-            at = up.url
-    assert local_server.server_of_up(addresses.parse(at)) is None
+            pid = local_server.server_of_up(addresses.parse(up.url))
+            assert pid == (up.server_pid if allowed else None)
+            url = up.url
+    assert local_server.server_of_up(addresses.parse(url)) is None

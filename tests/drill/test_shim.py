@@ -37,15 +37,15 @@ class Program:
         environ = {**os.environ, **self.shim.environ()}
         text = f"import os, time\nname = {INCREMENT!r}\n{lines}"
         command = [sys.executable, "-S", "-c", text]
-        ended = subprocess.run(
+        result = subprocess.run(
             command, cwd=self.data, env=environ, capture_output=True, text=True, check=False
         )
-        assert not ended.stderr, ended.stderr
-        return ended.stdout.strip()
+        assert not result.stderr, result.stderr
+        return result.stdout.strip()
 
     def covered(self, name: str = INCREMENT) -> int:
         stat = (self.data / name).stat()
-        return self.shim.covered()[stat.st_dev, stat.st_ino].synced
+        return self.shim.read_fsync_records()[stat.st_dev, stat.st_ino].synced
 
 
 def dice(seed: int) -> Random:
@@ -54,9 +54,9 @@ def dice(seed: int) -> Random:
 
 @pytest.fixture
 def preloaded(tmp_path):
-    made = Program(tmp_path)
-    yield made
-    made.shim.close()
+    program = Program(tmp_path)
+    yield program
+    program.shim.close()
 
 
 WRITE = """
@@ -69,10 +69,10 @@ def test_tracks_synced_bytes(preloaded):
     before = time.time()
     preloaded.run(WRITE)
     assert preloaded.covered() == 600
-    (known,) = preloaded.shim.covered().values()
-    assert known.increment
-    assert known.under_way is None
-    assert before <= known.began <= time.time()
+    (file_state,) = preloaded.shim.read_fsync_records().values()
+    assert file_state.increment
+    assert file_state.under_way is None
+    assert before <= file_state.began <= time.time()
     assert preloaded.shim.count(SwitchWord.COMPLETED) == 1
 
 
@@ -87,15 +87,15 @@ def test_emptied_file_has_no_synced_bytes(preloaded):
 
 
 def test_ignores_files_in_other_folders(preloaded, tmp_path):
-    preloaded.shim.fail(1)
+    preloaded.shim.fail_next_fsyncs(1)
     preloaded.run(f"name = {str(tmp_path / 'x.incr.aof')!r}" + WRITE)
-    assert not preloaded.shim.covered()
+    assert not preloaded.shim.read_fsync_records()
     assert preloaded.shim.count(SwitchWord.FAILURES) == 1
 
 
 def test_fails_the_requested_number_of_fsyncs(preloaded):
-    preloaded.shim.fail(2)
-    told = preloaded.run("""
+    preloaded.shim.fail_next_fsyncs(2)
+    output = preloaded.run("""
 for name in ("appendonlydir/appendonly.aof.1.base.rdb", name, name, name):
     file = os.open(name, os.O_CREAT | os.O_WRONLY)
     try:
@@ -104,7 +104,7 @@ for name in ("appendonlydir/appendonly.aof.1.base.rdb", name, name, name):
     except OSError as error:
         print(error.errno)
 """)
-    assert [int(one) for one in told.split()] == [0, errno.EIO, errno.EIO, 0]
+    assert [int(code) for code in output.split()] == [0, errno.EIO, errno.EIO, 0]
     assert (preloaded.shim.count(SwitchWord.FAILED), preloaded.shim.count(SwitchWord.FAILURES)) == (
         2,
         0,
@@ -112,7 +112,7 @@ for name in ("appendonlydir/appendonly.aof.1.base.rdb", name, name, name):
 
 
 def test_failed_fsync_syncs_nothing(preloaded):
-    preloaded.shim.fail(1)
+    preloaded.shim.fail_next_fsyncs(1)
     preloaded.run("""
 file = os.open(name, os.O_CREAT | os.O_WRONLY)
 os.write(file, bytes(10))
@@ -125,44 +125,44 @@ except OSError:
 
 
 def test_fsync_is_delayed_and_visible_in_progress(preloaded):
-    preloaded.shim.slow_down(0.2, 0.3, seed=1)
+    preloaded.shim.set_fsync_delay(0.2, 0.3, seed=1)
     took = float(preloaded.run("began = time.time()" + WRITE + "print(time.time() - began)"))
     assert took >= 0.2
     assert 0.2 <= preloaded.shim.longest_fsync() <= took
 
 
 def test_a_slow_fsync_ends_when_the_disk_is_fast_again(preloaded):
-    preloaded.shim.slow_down(600, 600, seed=1)
+    preloaded.shim.set_fsync_delay(600, 600, seed=1)
     environ = {**os.environ, **preloaded.shim.environ()}
     text = f"import os\nname = {INCREMENT!r}\n{WRITE}"
     running = subprocess.Popen([sys.executable, "-c", text], cwd=preloaded.data, env=environ)
-    wait_until(preloaded.shim.under_way, "the fsync")
+    wait_until(preloaded.shim.is_fsync_in_progress, "the fsync")
     assert preloaded.covered() == 0
-    preloaded.shim.slow_down(0, 0, seed=1)
+    preloaded.shim.set_fsync_delay(0, 0, seed=1)
     assert running.wait(60) == 0
     assert preloaded.covered() == 600
 
 
 def test_shifts_wall_clock_but_not_monotonic_clock(preloaded):
-    asked = "print(time.time(), time.clock_gettime(time.CLOCK_REALTIME), time.monotonic())"
+    script = "print(time.time(), time.clock_gettime(time.CLOCK_REALTIME), time.monotonic())"
     preloaded.shim.set_clock(-3600)
-    *clocks, monotonic = map(float, preloaded.run(asked).split())
+    *clocks, monotonic = map(float, preloaded.run(script).split())
     assert all(abs(time.time() - 3600 - clock) < 60 for clock in clocks)
     assert abs(time.monotonic() - monotonic) < 60
 
 
 def test_kill_clears_operations_in_progress(preloaded):
-    preloaded.shim.slow_down(600, 600, seed=1)
+    preloaded.shim.set_fsync_delay(600, 600, seed=1)
     environ = {**os.environ, **preloaded.shim.environ()}
     command = [sys.executable, "-S", "-c", f"import os\nname = {INCREMENT!r}\n{WRITE}"]
     running = subprocess.Popen(command, cwd=preloaded.data, env=environ)
-    wait_until(preloaded.shim.under_way, "the fsync")
+    wait_until(preloaded.shim.is_fsync_in_progress, "the fsync")
     running.kill()
     running.wait()
     assert preloaded.shim.longest_fsync() > 0
     (preloaded.data / INCREMENT).unlink()
-    preloaded.shim.settle(durable=False)
-    assert not preloaded.shim.under_way()
+    preloaded.shim.refresh_records(durable=False)
+    assert not preloaded.shim.is_fsync_in_progress()
     assert preloaded.shim.longest_fsync() == 0
 
 
@@ -177,23 +177,23 @@ os.unlink(name + ".new")
 def test_renames_are_revertible_until_the_folder_is_synced(preloaded):
     (preloaded.data / INCREMENT).write_text("first")
     preloaded.run(RENAME)
-    changes = preloaded.shim.changes()
+    changes = preloaded.shim.read_unsynced_changes()
     kinds = [
         NameChangeKind.RENAMED,
         NameChangeKind.MADE,
         NameChangeKind.RENAMED,
         NameChangeKind.REMOVED,
     ]
-    assert [one.kind for one in changes] == kinds
-    assert [one.kept is not None for one in changes] == [False, False, True, True]
+    assert [change.kind for change in changes] == kinds
+    assert [change.kept is not None for change in changes] == [False, False, True, True]
     preloaded.run("os.fsync(os.open('appendonlydir', os.O_RDONLY))")
-    assert not preloaded.shim.changes()
+    assert not preloaded.shim.read_unsynced_changes()
     assert [path.name for path in (preloaded.data.parent / "shim").iterdir()] == ["shim"]
 
 
 @pytest.mark.slow
 def test_power_cut_reverts_renames_in_order(tmp_path):
-    found = set()
+    outcomes = set()
     for seed in range(25):
         program = Program(tmp_path / str(seed))
         increment = program.data / INCREMENT
@@ -203,10 +203,10 @@ def test_power_cut_reverts_renames_in_order(tmp_path):
         names = sorted(path.name.rpartition(".aof")[2] for path in increment.parent.iterdir())
         new = increment.with_name(increment.name + ".new")
         first = [path for path in (increment, new) if path.exists() and path.read_text() == "first"]
-        found.add((*names, *(path.suffix for path in first)))
-        assert not program.shim.changes()
+        outcomes.add((*names, *(path.suffix for path in first)))
+        assert not program.shim.read_unsynced_changes()
         program.shim.close()
-    assert found == {
+    assert outcomes == {
         ("", ".aof"),  # as it was
         (".new", ".new"),  # renamed
         ("", ".new", ".new"),  # and another was made
@@ -275,8 +275,8 @@ def test_shim_loads_in_every_server(server, tmp_path):
         assert rig.shim
         assert not shim.missing(rig.server.path)
         rig.call("SET", "a", "b")
-        size = rig.increment().stat()
-        covered = lambda: rig.shim.covered()[size.st_dev, size.st_ino].synced  # noqa: E731
+        size = rig.find_last_incremental_aof().stat()
+        covered = lambda: rig.shim.read_fsync_records()[size.st_dev, size.st_ino].synced  # noqa: E731
         wait_until(lambda: covered() == size.st_size, "the next fsync")
         rig.shim.set_clock(3600)
         ahead = int(rig.call("TIME")[0]) - time.time()  # type: ignore[index, arg-type]

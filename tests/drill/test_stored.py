@@ -42,9 +42,9 @@ def stored(choices: Choices | None = None, verdict: Verdict = Verdict.PASS) -> S
     ],
 )
 def test_rerun_command_has_all_options(choices, expected):
-    words = shlex.split(stored(choices).command)
+    argv = shlex.split(stored(choices).command)
     options = shlex.split(expected)
-    assert words == ["sturdis", "drill", "run", "kill-9", *options, *_seeded()]
+    assert argv == ["sturdis", "drill", "run", "kill-9", *options, *_seeded()]
 
 
 def _seeded() -> list[str]:

@@ -78,8 +78,8 @@ def test_other_hashes_and_other_jobs_are_left_out(server, address):
 def test_counts_unfinished_jobs(server, address):
     for number, state in enumerate(JobState):
         put(server, str(number), state.value, state)
-    with Link(address) as link:
-        assert survey.pending(link, PREFIX, [QUEUE, "empty"]) == 6
+    with Link(address) as conn:
+        assert survey.pending(conn, PREFIX, [QUEUE, "empty"]) == 6
 
 
 MOVE_ON = """
@@ -94,13 +94,13 @@ def test_counts_job_that_moves_during_the_survey(server, address):
     done = threading.Event()
 
     def move_it() -> None:
-        with Link(address) as link:
+        with Link(address) as conn:
             while not done.is_set():
-                link.call("EVAL", MOVE_ON, 2, f"{KEY}:delayed", f"{KEY}:wait")
+                conn.call("EVAL", MOVE_ON, 2, f"{KEY}:delayed", f"{KEY}:wait")
 
-    with ThreadPoolExecutor(1) as one, Link(address) as link:
-        moving = one.submit(move_it)
-        counts = {survey.pending(link, PREFIX, [QUEUE]) for _look in range(2000)}
+    with ThreadPoolExecutor(1) as executor, Link(address) as conn:
+        moving = executor.submit(move_it)
+        counts = {survey.pending(conn, PREFIX, [QUEUE]) for _look in range(2000)}
         done.set()
         moving.result()
     assert counts == {1}
@@ -108,6 +108,6 @@ def test_counts_job_that_moves_during_the_survey(server, address):
 
 def test_refused_read_is_not_an_empty_server(server):
     server.call("ACL", "SETUSER", "blind", "on", ">word", "~*", "+@all", "-scan")
-    with pytest.raises(TargetError) as refused:
+    with pytest.raises(TargetError) as exc_info:
         survey.take(Address(LOOPBACK, server.port, 0, "blind", "word"), PREFIX, [QUEUE])
-    assert refused.value.code == "target.refused"
+    assert exc_info.value.code == "target.refused"

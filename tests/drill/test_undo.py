@@ -16,41 +16,41 @@ entries = st.lists(st.booleans(), max_size=8)
 def journal(order: list[bool]) -> tuple[list[undo.Entry], list[int]]:
     """Make entries: True notes a step, False undoes the last that is open."""
     written: list[undo.Entry] = []
-    open_ones: list[int] = []
+    open_numbers: list[int] = []
     for number, noting in enumerate(order, start=1):
         if noting:
             written.append(StepNoted(number, STEPS[number % 3]))
-            open_ones.append(number)
-        elif open_ones:
-            written.append(StepUndone(open_ones.pop()))
-    return written, open_ones
+            open_numbers.append(number)
+        elif open_numbers:
+            written.append(StepUndone(open_numbers.pop()))
+    return written, open_numbers
 
 
 @given(entries)
 def test_open_steps_are_listed_newest_first(order):
-    written, open_ones = journal(order)
+    written, open_numbers = journal(order)
     left = undo.still_open(b"".join(map(undo.encode, written)))
-    assert [one.number for one in left] == sorted(open_ones, reverse=True)
+    assert [entry.number for entry in left] == sorted(open_numbers, reverse=True)
 
 
 @given(entries, st.integers(0, 40))
 def test_torn_last_line_is_ignored(order, cut):
-    written, open_ones = journal(order)
-    whole = b"".join(map(undo.encode, written))
+    written, open_numbers = journal(order)
+    encoded = b"".join(map(undo.encode, written))
     torn = undo.encode(StepNoted(99, STEPS[0]))[: -1 - cut]
-    assert [one.number for one in undo.still_open(whole + torn)] == open_ones[::-1]
+    assert [entry.number for entry in undo.still_open(encoded + torn)] == open_numbers[::-1]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("garbage", [b"{nonsense\n", b"\xff\n", b"\n", b'{"entry":"noted"}\n'])
 @given(order=entries, place=st.integers(0, 8))
 def test_reports_invalid_line_and_reads_the_rest(garbage, order, place):
-    written, open_ones = journal(order)
+    written, open_numbers = journal(order)
     lines = list(map(undo.encode, written))
     place = min(place, len(lines))
-    spoilt = b"".join([*lines[:place], garbage, *lines[place:]])
-    assert [one.number for one in undo.still_open(spoilt)] == open_ones[::-1]
-    assert undo.damaged(spoilt) == [place + 1]
+    corrupted = b"".join([*lines[:place], garbage, *lines[place:]])
+    assert [entry.number for entry in undo.still_open(corrupted)] == open_numbers[::-1]
+    assert undo.damaged(corrupted) == [place + 1]
 
 
 def test_step_has_a_readable_description():

@@ -23,7 +23,7 @@ def sleeper():
 
 def open_steps(folder: Path) -> list[undo.Step]:
     left = undo.still_open((folder / drill_journal.NAME).read_bytes())
-    return [one.step for one in left]
+    return [entry.step for entry in left]
 
 
 def test_step_is_journaled_first_and_undone_at_the_end(tmp_path, sleeper):
@@ -61,36 +61,36 @@ def test_zombie_counts_as_gone(sleeper):
 
 
 def test_failed_step_stays_open_and_others_are_undone(tmp_path):
-    made = tmp_path / "made"
-    made.mkdir()
+    created_dir = tmp_path / "made"
+    created_dir.mkdir()
     failing = RunCommand(("false",))
     run = tmp_path / "runs/one"
     journal = Journal(run)
-    journal.note(RemoveFolder(str(made)))
+    journal.note(RemoveFolder(str(created_dir)))
     journal.note(failing)
-    with pytest.raises(DrillError) as refused:
+    with pytest.raises(DrillError) as exc_info:
         journal.close()
-    assert refused.value.code == "drill.not_undone"
-    assert not made.exists()
+    assert exc_info.value.code == "drill.not_undone"
+    assert not created_dir.exists()
     assert open_steps(run) == [failing]
     assert drill_journal.left_behind(run.parent) == (run,)
 
 
 def test_reports_invalid_line_and_undoes_the_rest(tmp_path):
-    run, made = tmp_path / "runs/one", [tmp_path / name for name in "ab"]
-    for folder in made:
+    run, directories = tmp_path / "runs/one", [tmp_path / name for name in "ab"]
+    for folder in directories:
         folder.mkdir()
     run.mkdir(parents=True)
     path = run / drill_journal.NAME
-    steps = [undo.encode(undo.StepNoted(n, RemoveFolder(str(made[n])))) for n in range(2)]
+    steps = [undo.encode(undo.StepNoted(n, RemoveFolder(str(directories[n])))) for n in range(2)]
     path.write_bytes(b"garbage\n".join(steps))
     assert drill_journal.left_behind(run.parent) == (run,)
-    with pytest.raises(DrillError) as refused:
+    with pytest.raises(DrillError) as exc_info:
         Journal(run).close()
-    assert refused.value.code == "drill.log_damaged"
-    assert f"line 2 of the undo journal {path}" in refused.value.what
-    assert f"delete {path}" in refused.value.do
-    assert not any(folder.exists() for folder in made)
+    assert exc_info.value.code == "drill.log_damaged"
+    assert f"line 2 of the undo journal {path}" in exc_info.value.what
+    assert f"delete {path}" in exc_info.value.do
+    assert not any(folder.exists() for folder in directories)
     path.unlink()
     assert drill_journal.left_behind(run.parent) == ()
 
@@ -115,9 +115,9 @@ def test_torn_line_is_ignored_and_does_not_corrupt_the_next(tmp_path):
 
 
 def test_journal_is_locked_by_one_process(tmp_path):
-    with Journal(tmp_path), pytest.raises(DrillError) as refused:
+    with Journal(tmp_path), pytest.raises(DrillError) as exc_info:
         Journal(tmp_path)
-    assert refused.value.code == "drill.running"
+    assert exc_info.value.code == "drill.running"
     Journal(tmp_path).close()
 
 
@@ -135,9 +135,9 @@ def test_keeps_recent_runs_and_those_with_pending_undo():
     left = store.new_folder("left", 0)
     with pytest.raises(DrillError), Journal(left) as journal:
         journal.note(RunCommand(("false",)))
-    made = [store.new_folder("drill", number) for number in range(store.KEPT + 3)]
+    directories = [store.new_folder("drill", number) for number in range(store.KEPT + 3)]
     kept = sorted(path for path in store.home().iterdir() if path.is_dir())
-    assert kept == [left, *made[-store.KEPT :]]
-    with pytest.raises(DrillError) as refused:
+    assert kept == [left, *directories[-store.KEPT :]]
+    with pytest.raises(DrillError) as exc_info:
         store.refuse_left_behind()
-    assert refused.value.code == "drill.left_behind"
+    assert exc_info.value.code == "drill.left_behind"

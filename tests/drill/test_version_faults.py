@@ -63,8 +63,8 @@ def test_a_server_that_cannot_read_the_data_does_not_touch_it(new, old, tmp_path
         fault.undo(1, 20)
         assert fault.rig.call("GET", "a") == b"b"
         figures = fault.figures()
-    told = [figures[name] for name in ("turned_away", "untold", "changed_files", "unmet")]
-    assert told == [2, 0, 0, 0]
+    counts = [figures[name] for name in ("turned_away", "untold", "changed_files", "unmet")]
+    assert counts == [2, 0, 0, 0]
 
 
 @pytest.mark.slow
@@ -84,10 +84,10 @@ def test_counts_changes_by_an_unguarded_server(tmp_path):
     ids=["up", "down"],
 )
 def test_reports_missing_server_release(options, server, tmp_path):
-    with pytest.raises(DrillError) as lacking, faulty(tmp_path, options, server):
+    with pytest.raises(DrillError) as exc_info, faulty(tmp_path, options, server):
         pass
-    assert lacking.value.code == "drill.lacking"
-    assert "servers checked: " in lacking.value.why
+    assert exc_info.value.code == "drill.lacking"
+    assert "servers checked: " in exc_info.value.why
 
 
 @pytest.mark.slow
@@ -104,21 +104,21 @@ def test_downgrade_works_with_no_rdb_base(new, old, preamble, tmp_path):
         rigged(tmp_path, RigPlan(server=new, settings=settings)) as rig,
     ):
         trials.write(rig, tmp_path / "load")
-        first = rig.increment()
+        first = rig.find_last_incremental_aof()
         rig.call("BGREWRITEAOF")
-        assert wait_for(lambda: rig.increment() != first, 20)
+        assert wait_for(lambda: rig.find_last_incremental_aof() != first, 20)
         assert wait_for(lambda: rig.info()["aof_rewrite_in_progress"] == "0", 20)
         keys = rig.call("DBSIZE")
         rig.stop()
-        last = rig.increment()
+        last = rig.find_last_incremental_aof()
         left = WrittenFiles(binaries.inspect(old), last.parent, last.name, last.read_bytes())
         with Trial(left, left.increment, Path(home), guarded=False) as trial:
             if preamble == "no":
-                with trial.started() as life:
+                with trial.run_server() as life:
                     loaded = life.call("DBSIZE")
                     assert isinstance(loaded, int)
                     assert isinstance(keys, int)
                     assert 0 < loaded <= keys  # locks expire
             else:
-                with pytest.raises(DrillError), trial.started():
+                with pytest.raises(DrillError), trial.run_server():
                     pass

@@ -63,8 +63,8 @@ PLACES = {
 
 def troubled_servers(provider):
     """Yield servers without an append-only file, with each trouble in each place."""
-    for trouble, place, hides in itertools.product(TROUBLES.values(), PLACES.values(), (0, 1)):
-        changes = TROUBLES["no file"] | trouble | place
+    for problem, location, hides in itertools.product(TROUBLES.values(), PLACES.values(), (0, 1)):
+        changes = TROUBLES["no file"] | problem | location
         info = healthy_facts.INFO | {key.replace("-", "_"): it for key, it in changes.items()}
         config = {key: changes.get(key, it) for key, it in healthy_facts.CONFIG.items()}
         yield replace(
@@ -94,7 +94,7 @@ def assert_saves_first(do, export, restore, safe=None):
 @pytest.mark.parametrize("key", ["", *providers.BY_KEY])
 def test_checks_and_findings_save_the_jobs_first(key):
     provider = providers.BY_KEY.get(key)
-    safe = provider.larger_plan if provider and provider.resizing_keeps_data else None
+    safe = provider.upgrade_advice if provider and provider.resizing_keeps_data else None
     advice = set()
     for facts in troubled_servers(provider):
         results = checks.check(Spec(), facts).findings

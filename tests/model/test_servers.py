@@ -30,14 +30,14 @@ def as_version(parts: tuple[int, ...]) -> Version:
     ],
 )
 def test_parses_product_and_version(line, server):
-    found = servers.parse_version_line(line, server.path if server else "/bin/x")
-    assert found == server
+    actual = servers.parse_version_line(line, server.path if server else "/bin/x")
+    assert actual == server
 
 
 def test_requested_server_runs_even_if_untested():
     offer = Offer(OfferOrigin.ASKED, redis(8, 4, 4))
     assert servers.choose([offer]) is offer
-    assert not offer.server.tested
+    assert not offer.server.is_tested
 
 
 @pytest.mark.parametrize("on_path", [redis(8, 4, 4), redis(6, 2, 6)])
@@ -56,19 +56,19 @@ def test_first_tested_server_on_path_wins():
 
 @pytest.mark.parametrize("origin", [OfferOrigin.ASKED, OfferOrigin.RECORDED])
 def test_a_server_before_seven_is_refused(origin):
-    with pytest.raises(ServerError) as refusal:
+    with pytest.raises(ServerError) as exc_info:
         servers.choose([Offer(origin, redis(6, 2, 14))])
-    assert refusal.value.code == "server.too_old"
+    assert exc_info.value.code == "server.too_old"
 
 
 def test_lists_skipped_servers_when_none_is_usable():
-    with pytest.raises(ServerError) as refusal:
+    with pytest.raises(ServerError) as exc_info:
         servers.choose(
             [Offer(OfferOrigin.ON_PATH, redis(6, 0)), Offer(OfferOrigin.ON_PATH, valkey(8, 0))]
         )
-    assert refusal.value.code == "server.missing"
-    assert "redis 6.0.0 at /usr/bin/redis-server is too old" in refusal.value.why
-    assert "valkey 8.0.0 at /usr/bin/valkey-server is untested" in refusal.value.why
+    assert exc_info.value.code == "server.missing"
+    assert "redis 6.0.0 at /usr/bin/redis-server is too old" in exc_info.value.why
+    assert "valkey 8.0.0 at /usr/bin/valkey-server is untested" in exc_info.value.why
 
 
 @pytest.mark.parametrize(
@@ -93,10 +93,10 @@ def test_data_goes_to_the_same_or_a_newer_server_of_its_format(reader, writer, r
 
 def test_unreadable_data_is_refused_with_a_remedy():
     record = ServerRecord(valkey(9, 1), embedded=True)
-    with pytest.raises(DataError) as refusal:
+    with pytest.raises(DataError) as exc_info:
         servers.refuse_unreadable(redis(7, 0), record)
-    assert refusal.value.code == "data.newer_server"
-    assert "valkey 9.1.0 or a newer version of valkey" in refusal.value.do
+    assert exc_info.value.code == "data.newer_server"
+    assert "valkey 9.1.0 or a newer version of valkey" in exc_info.value.do
     servers.refuse_unreadable(valkey(9, 1), record)
     servers.refuse_unreadable(redis(7, 0), None)
 
@@ -150,7 +150,7 @@ RELEASES = (
     ],
 )
 def test_replication_compatibility_matches_measurements(leader, followers):
-    found = tuple(one for one in RELEASES if servers.can_follow(one, leader))
-    assert found == followers
-    relaxed = {one for one in RELEASES if servers.can_follow(one, leader, relaxed=True)}
+    actual = tuple(release for release in RELEASES if servers.can_follow(release, leader))
+    assert actual == followers
+    relaxed = {release for release in RELEASES if servers.can_follow(release, leader, relaxed=True)}
     assert relaxed == {*followers, RELEASES[3]}

@@ -32,17 +32,17 @@ def test_the_first_braces_make_the_tag(key, tag):
 
 
 def test_parses_cluster_nodes():
-    found = parse(NODES)
-    assert found.served == 10923
-    assert [node.id for node in found.alone] == ["67ed", "292f"]
-    assert found.own == [range(5461)]
+    cluster = parse(NODES)
+    assert cluster.served_slot_count == 10923
+    assert [node.id for node in cluster.masters_without_replicas] == ["67ed", "292f"]
+    assert cluster.local_slots == [range(5461)]
 
 
 def test_run_writes_only_to_the_nodes_slots():
-    found = parse(NODES)
+    cluster = parse(NODES)
     for _ in range(10):
-        assert found.is_here(own_keys.mark(own_keys.new_uuid(found)))
-    assert found.is_here(own_keys.register(found))
+        assert cluster.is_local_key(own_keys.mark(own_keys.new_uuid(cluster)))
+    assert cluster.is_local_key(own_keys.register(cluster))
     replica = parse(NODES.replace("myself,", "").replace("slave", "myself,slave"))
     assert own_keys.register(replica) == own_keys.REGISTER
     assert own_keys.new_uuid(replica)

@@ -14,6 +14,6 @@ from tests.support.npm_project import (
 def project(tmp_path_factory):
     folder = tmp_path_factory.mktemp("project")
     (folder / "package.json").write_text('{"private": true}')
-    with registry(tmp_path_factory.mktemp("npm")) as (environ, asked):
+    with registry(tmp_path_factory.mktemp("npm")) as (environ, requests):
         subprocess.run(["npm", "install", "-D", "sturdis"], cwd=folder, check=True, env=environ)
-    return Project(folder, asked)
+    return Project(folder, requests)

@@ -41,9 +41,9 @@ def test_a_signal_leaves_no_server(project, kill, status):
         "until grep -qs PONG /tmp/log; do sleep 0.1; done; "
         f"kill {kill}; wait $!; echo status $?; {NONE_LEFT}"
     )
-    said = project.run(script).stdout
-    assert f"status {status}\n" in said
-    assert said.endswith("none left\n")
+    output = project.run(script).stdout
+    assert f"status {status}\n" in output
+    assert output.endswith("none left\n")
 
 
 def test_ctrl_c_at_a_terminal_stops_the_server_once(project):
@@ -70,8 +70,8 @@ def test_ctrl_c_at_a_terminal_stops_the_server_once(project):
     ],
 )
 def test_the_server_stops_cleanly_when_npm_is_killed(project, command, kill):
-    said = run(project, f"set -m; {command} > ~/log 2>&1 & {READY}; kill {kill}; {STOPPED}")
-    assert said.endswith("bye bye...\n"), said
+    output = run(project, f"set -m; {command} > ~/log 2>&1 & {READY}; kill {kill}; {STOPPED}")
+    assert output.endswith("bye bye...\n"), output
 
 
 def test_script_can_leave_the_server_in_the_background(project):
@@ -93,8 +93,8 @@ def at_a_terminal(project, typed, then):
 
 
 def test_a_closed_terminal_stops_the_server_cleanly(project):
-    said = at_a_terminal(project, f"npx {UP}", STOPPED)
-    assert said.endswith("bye bye...\n"), said
+    output = at_a_terminal(project, f"npx {UP}", STOPPED)
+    assert output.endswith("bye bye...\n"), output
 
 
 @pytest.mark.parametrize(

@@ -17,10 +17,10 @@ pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("sandbox")]
 
 
 def test_npm_downloads_only_the_package_of_this_platform(project):
-    wanted = [f"sturdis-{__version__}.tgz", f"sturdis-linux-x64-{__version__}.tgz"]
-    assert sorted(path.split("/")[-1] for path in project.asked if ".tgz" in path) == wanted
-    done = project.run(f"type -p python3 python redis-server; {STURDIS} --version")
-    assert done.stdout == f"sturdis {__version__}\n"
+    expected = [f"sturdis-{__version__}.tgz", f"sturdis-linux-x64-{__version__}.tgz"]
+    assert sorted(path.split("/")[-1] for path in project.asked if ".tgz" in path) == expected
+    result = project.run(f"type -p python3 python redis-server; {STURDIS} --version")
+    assert result.stdout == f"sturdis {__version__}\n"
 
 
 def test_files_install_as_the_manual_says_and_need_no_registry(tmp_path):
@@ -29,26 +29,26 @@ def test_files_install_as_the_manual_says_and_need_no_registry(tmp_path):
     (ours / "package.json").write_text("{}")
     manual = (documents.ROOT / "docs/install.md").read_text()
     install = re.search(r"(?m)^npm install .*", manual)[0]
-    with registry(tmp_path / "cache") as (environ, asked):
+    with registry(tmp_path / "cache") as (environ, requests):
         subprocess.run(
             ["sh", "-c", f"{install} --package-lock-only"], cwd=ours, env=environ, check=True
         )
         ours.rename(colleagues)
         shutil.rmtree(tmp_path / "cache")
         subprocess.run(["npm", "ci"], cwd=colleagues, env=environ, check=True)
-    assert asked == []
+    assert requests == []
     # On any other platform, npm would refuse a package with these fields.
     locked = json.loads((colleagues / "package-lock.json").read_text())["packages"]
     assert not any({"os", "cpu", "libc"} & set(package) for package in locked.values())
 
-    project = Project(colleagues, asked)
-    done = project.run(f"{STURDIS} up --ephemeral -- {STURDIS} verify")
-    assert done.returncode == 0, done.stdout
+    project = Project(colleagues, requests)
+    result = project.run(f"{STURDIS} up --ephemeral -- {STURDIS} verify")
+    assert result.returncode == 0, result.stdout
     arm = "Object.defineProperty(process, 'arch', {value: 'arm64'})"
     assert f"./vendor/sturdis-linux-arm64-{__version__}.tgz" in launched(project, arm).stdout
     manifest = "node_modules/sturdis-linux-x64/package.json"
-    done = project.run(f"sed -i 's/{__version__}/0.0.1/' {manifest}; {STURDIS} --version")
-    assert "sturdis-linux-x64 has version 0.0.1" in done.stdout
+    result = project.run(f"sed -i 's/{__version__}/0.0.1/' {manifest}; {STURDIS} --version")
+    assert "sturdis-linux-x64 has version 0.0.1" in result.stdout
 
 
 def launched(project, before):
@@ -84,10 +84,10 @@ def test_the_tutorial_runs(project):
     examples = documents.examples(documents.TUTORIAL)
     script = "".join(f"{in_a_script(example)}\necho ===\n" for example in examples)
     path = "PATH=$PATH:/project/node_modules/.bin"
-    done = project.run(f"{path}\n{script}kill $(jobs -p)\n{NONE_LEFT}")
-    *answers, last = done.stdout.replace("./node_modules/.bin/sturdis", "sturdis").split("===\n")
-    for example, answer in zip(examples, answers, strict=True):
-        assert documents.matches(answer, example.printed), f"{example.command}\n{answer}"
+    result = project.run(f"{path}\n{script}kill $(jobs -p)\n{NONE_LEFT}")
+    *outputs, last = result.stdout.replace("./node_modules/.bin/sturdis", "sturdis").split("===\n")
+    for example, output in zip(examples, outputs, strict=True):
+        assert documents.matches(output, example.printed), f"{example.command}\n{output}"
     assert last == "none left\n"
 
 
@@ -97,9 +97,9 @@ def test_npm_test_runs_vitest_on_a_server_of_its_own(project):
         f"PATH=$PATH:/project/node_modules/.bin; busybox cp -r examples/testing {copied}; "
         f"cd {copied} && NO_COLOR=1 npm test && {NONE_LEFT}"
     )
-    done = project.run(script)
-    assert "Tests  1 passed (1)" in done.stdout, done.stdout
-    assert done.stdout.endswith("none left\n")
+    result = project.run(script)
+    assert "Tests  1 passed (1)" in result.stdout, result.stdout
+    assert result.stdout.endswith("none left\n")
 
 
 def test_advice_runs_as_printed_and_users_text_stays(project):
@@ -109,10 +109,10 @@ def test_advice_runs_as_printed_and_users_text_stays(project):
         f"$({STURDIS} verify | sed -n 's/^    \\(.*noeviction\\)$/\\1/p'); "
         f"{STURDIS} cli config get maxmemory-policy"
     )
-    done = project.run(
+    result = project.run(
         f'{STURDIS} up --ephemeral -- bash -c "$INSIDE" 2>/dev/null', "--setenv", "INSIDE", inside
     )
-    _ok, report, *rest = done.stdout.splitlines()
+    _ok, report, *rest = result.stdout.splitlines()
     advice = "./node_modules/.bin/sturdis cli config set maxmemory-policy noeviction"
     assert [advice] in [commands_in(finding["do"]) for finding in json.loads(report)["checks"]]
     assert rest == ["run sturdis doctor", "OK", "maxmemory-policy", "noeviction"]
@@ -130,8 +130,10 @@ def test_statuses_and_pipes_pass_through(project):
 def test_where_filter_needs_no_extra_install(project):
     where = 'data.to.startsWith("b")'
     inside = f"node examples/bullmq/mails.mjs add && {STURDIS} queues find --where '{where}'"
-    done = project.run(f'{STURDIS} up --ephemeral -- sh -c "$INSIDE"', "--setenv", "INSIDE", inside)
-    assert "1 match in mails (3 jobs searched)" in done.stdout, done.stdout
+    result = project.run(
+        f'{STURDIS} up --ephemeral -- sh -c "$INSIDE"', "--setenv", "INSIDE", inside
+    )
+    assert "1 match in mails (3 jobs searched)" in result.stdout, result.stdout
 
 
 @pytest.mark.tier("redis-server")
@@ -150,16 +152,16 @@ def test_tls_trusts_only_system_cas(project, tmp_path):
 )
 def test_unsupported_platform_gets_alternatives(project, processor, said):
     other = f"Object.defineProperty(process, 'arch', {{value: '{processor}'}})"
-    done = launched(project, other)
-    assert done.returncode == 2
-    assert said in done.stdout
+    result = launched(project, other)
+    assert result.returncode == 2
+    assert said in result.stdout
 
 
 def test_alpine_gets_alternatives(project):
     """A stand-in for musl: Node reports no glibc, and the kernel finds no loader for Python."""
     python = "/project/node_modules/sturdis-linux-x64/python/bin"
     script = "process.report.getReport = () => ({header: {}}); require('sturdis/sturdis.js')"
-    done = project.run(f'node -e "{script}"', "--tmpfs", python)
-    assert done.returncode == 2
-    assert "with musl, as on Alpine" in done.stdout
-    assert "node:22-slim" in done.stdout
+    result = project.run(f'node -e "{script}"', "--tmpfs", python)
+    assert result.returncode == 2
+    assert "with musl, as on Alpine" in result.stdout
+    assert "node:22-slim" in result.stdout

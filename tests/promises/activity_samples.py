@@ -92,7 +92,7 @@ def journal_fields(store):
 def _journal_of_flows(build):
     """Store one export, and then a flow, a job order and schedulers that only the journal has."""
     store = build.folder / "journaled-flows"
-    wanted = {"children", "front", "keys", "schedulers", "superseded", "unscheduled"}
+    expected_fields = {"children", "front", "keys", "schedulers", "superseded", "unscheduled"}
     with build.up("--ephemeral", *EMBEDDED) as variables:
         url = variables["REDIS_URL"]
         archiver = build.started("archive", "run", "--exports", url, store.name)
@@ -101,7 +101,9 @@ def _journal_of_flows(build):
             with archiver:
                 wait_until(lambda: any(store.glob("exports/*.json")), "an export is stored")
                 application(one_line(AFTER_THE_EXPORT))
-                wait_until(lambda: wanted <= journal_fields(store), "the journal has it all")
+                wait_until(
+                    lambda: expected_fields <= journal_fields(store), "the journal has it all"
+                )
         build.expect(store.name, jobs.contents(url))
     assert len([*store.glob("exports/*.json")]) == 1
 

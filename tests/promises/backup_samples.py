@@ -100,8 +100,12 @@ def _exports_with_flush(build, store, *keys):
 
     def wait_for_export():
         records = f"{store}/exports/*.json"
-        wanted = len([*build.folder.glob(records)]) + 2  # the next one may have begun already
-        wait_until(lambda: len([*build.folder.glob(records)]) >= wanted, "an export is stored")
+        expected_count = (
+            len([*build.folder.glob(records)]) + 2
+        )  # the next one may have begun already
+        wait_until(
+            lambda: len([*build.folder.glob(records)]) >= expected_count, "an export is stored"
+        )
 
     with build.up("--ephemeral", *EMBEDDED) as variables:
         url = variables["REDIS_URL"]

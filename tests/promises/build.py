@@ -38,19 +38,19 @@ class Build:
     def fail(self, *problems):
         raise AssertionError(*problems)
 
-    def attempt(self, *words):
+    def attempt(self, *args):
         return subprocess.run(
-            self._command(words), capture_output=True, text=True, check=False, **self._place
+            self._command(args), capture_output=True, text=True, check=False, **self._place
         )
 
-    def run(self, *words, statuses=(0,)):
-        done = self.attempt(*words)
-        if done.returncode not in statuses:
-            self.fail(f"{words} exits with {done.returncode}: {done.stdout}{done.stderr}")
-        return done
+    def run(self, *args, statuses=(0,)):
+        result = self.attempt(*args)
+        if result.returncode not in statuses:
+            self.fail(f"{args} exits with {result.returncode}: {result.stdout}{result.stderr}")
+        return result
 
-    def json(self, *words, statuses=(0,)):
-        return json.loads(self.run(*words, "--json", statuses=statuses).stdout)
+    def json(self, *args, statuses=(0,)):
+        return json.loads(self.run(*args, "--json", statuses=statuses).stdout)
 
     def expect(self, name, value):
         """Note in `expected/` what a sample holds."""
@@ -61,9 +61,9 @@ class Build:
         return self.attempt(*verb, "--help").returncode == 0
 
     @contextlib.contextmanager
-    def started(self, *words):
+    def started(self, *args):
         """Run a command while the block runs."""
-        with subprocess.Popen(self._command(words), **self._place) as process:
+        with subprocess.Popen(self._command(args), **self._place) as process:
             try:
                 yield process
             finally:
@@ -73,11 +73,11 @@ class Build:
     def up(self, *options):
         """Run `up` while the block runs, and yield the variables that it gives to a command."""
         waiting = ("--", "sh", "-c", "env; echo; exec sleep 3600")
-        words = ("up", "--json", *FREE_PORTS, *options, *waiting)
+        args = ("up", "--json", *FREE_PORTS, *options, *waiting)
         log_file = self.folder / "up.log"
         reading, writing = os.pipe()
         with log_file.open("w") as log, os.fdopen(reading) as output:
-            process = self._start(words, stdout=writing, stderr=log)
+            process = self._start(args, stdout=writing, stderr=log)
             os.close(writing)
             try:
                 printed = "".join(itertools.takewhile(str.strip, output))

@@ -12,7 +12,7 @@ VALUES = dict.fromkeys(("TARGET", "ADDRESS"), "redis://127.0.0.1:1")
 def entries(command=group, path="sturdis", *, check=True):
     """Yield the entries of a command and of those below it; `check`: only lines that parse."""
     yield f"verb {path}"
-    for option in (one for one in command.params if isinstance(one, click.Option)):
+    for option in (param for param in command.params if isinstance(param, click.Option)):
         for name in (*option.opts, *option.secondary_opts):
             yield f"option {path} {name}" + ("" if option.is_flag else " VALUE")
             for choice in getattr(option.type, "choices", ()):
@@ -22,22 +22,22 @@ def entries(command=group, path="sturdis", *, check=True):
         for name in command.list_commands(context):
             yield from entries(command.get_command(context, name), f"{path} {name}", check=check)
     else:
-        for words in _usages(command):
-            entry = " ".join(("parses", path, *words))
+        for args in _usages(command):
+            entry = " ".join(("parses", path, *args))
             if not check or not _refusal(entry):
                 yield entry
 
 
 def _usages(command):
     """Yield the shortest and the longest command line, with and without a target."""
-    arguments = [one for one in command.params if isinstance(one, click.Argument)]
-    required = [one for one in command.params if one.required and one not in arguments]
-    options = [word for one in required for word in (one.opts[0], "1")]
-    shortest = [one.name.upper() for one in arguments if one.required]
-    longest = [one.name.upper() for one in arguments for _ in range(1 + (one.nargs < 0))]
-    for words in (shortest, longest):
-        yield [*options, *words]
-        yield [*options, "TARGET", *words]
+    arguments = [param for param in command.params if isinstance(param, click.Argument)]
+    required = [param for param in command.params if param.required and param not in arguments]
+    options = [word for param in required for word in (param.opts[0], "1")]
+    shortest = [param.name.upper() for param in arguments if param.required]
+    longest = [param.name.upper() for param in arguments for _ in range(1 + (param.nargs < 0))]
+    for args in (shortest, longest):
+        yield [*options, *args]
+        yield [*options, "TARGET", *args]
 
 
 def lost(promised):
@@ -55,13 +55,13 @@ def _refusal(entry):
     """Return why a command line does not parse; empty if it does. No command is run."""
     from sturdis import errors  # noqa: PLC0415  71b5e86 had it elsewhere
 
-    command, words = group, [VALUES.get(word, word) for word in entry.split()[2:]]
+    command, args = group, [VALUES.get(word, word) for word in entry.split()[2:]]
     while isinstance(command, click.Group):
-        command = command.get_command(click.Context(command), words.pop(0))
+        command = command.get_command(click.Context(command), args.pop(0))
     if command is None:
         return "gone"
     try:
-        with command.make_context("sturdis", words, obj=Output()):
+        with command.make_context("sturdis", args, obj=Output()):
             return ""
     except (errors.TargetError, errors.ArchiveError):
         return ""  # a default was looked up in the running `up`, after parsing

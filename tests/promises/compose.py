@@ -27,11 +27,11 @@ def prepare(folder):
 @contextlib.contextmanager
 def running(build):
     """Run the stack on the volumes in `compose-volumes`; yield a caller of functions in `jobs`."""
-    model, place = project(build.folder / "compose"), build.folder / "engine"
+    model, engine_dir = project(build.folder / "compose"), build.folder / "engine"
     volumes = build.folder / "compose-volumes"
-    with engine(place) as docker:
+    with engine(engine_dir) as docker:
         if volumes.exists():
-            volumes.rename(place / "volumes")
+            volumes.rename(engine_dir / "volumes")
         docker.start(model, "redis")
         docker.await_healthy(model, "redis")
 
@@ -44,5 +44,5 @@ def running(build):
             return json.loads(subprocess.check_output(command, cwd=ROOT))
 
         yield call
-    (place / "volumes").rename(volumes)
-    shutil.rmtree(place)
+    (engine_dir / "volumes").rename(volumes)
+    shutil.rmtree(engine_dir)

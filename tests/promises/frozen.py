@@ -27,11 +27,13 @@ def differences(root, listed):
     """Yield the files below `root` that are not as listed."""
     rows = (entry.rsplit(" ", 3) for entry in listed)
     expected = {name: digest for name, _mode, _time, digest in rows if digest != FOLDER}
-    found = {str(one.relative_to(root)): _digest(one) for one in root.rglob("*") if one.is_file()}
-    for name in sorted(expected.keys() | found.keys()):
-        if name not in found:
+    actual = {
+        str(path.relative_to(root)): _digest(path) for path in root.rglob("*") if path.is_file()
+    }
+    for name in sorted(expected.keys() | actual.keys()):
+        if name not in actual:
             yield f"{name} is missing"
-        elif found[name] != expected.get(name):
+        elif actual[name] != expected.get(name):
             yield f"{name} is not what the release wrote"
 
 

@@ -29,7 +29,7 @@ def entries(build, docs):
     yield from _errors()
     yield from _documented(docs)
     yield from _from_source()
-    yield from (f"drill {one['name']}" for one in build.json("drill", "list")["drills"])
+    yield from (f"drill {drill['name']}" for drill in build.json("drill", "list")["drills"])
     rendered = json.dumps(build.json("render", "--stdout"))
     yield from (f"alert {name}" for name in re.findall(r'"alert": "(\w+)"', rendered))
 
@@ -100,4 +100,9 @@ def _from_source():
 def _keys(node):
     """Return the literal keys of the dictionaries in an expression or statement."""
     dictionaries = (inner for inner in ast.walk(node) if isinstance(inner, ast.Dict))
-    return [key.value for one in dictionaries for key in one.keys if isinstance(key, ast.Constant)]
+    return [
+        key.value
+        for dictionary in dictionaries
+        for key in dictionary.keys
+        if isinstance(key, ast.Constant)
+    ]

@@ -31,10 +31,10 @@ def entries(docs):
 
 def documented(page):
     """Return the names that a page imports, or mentions in full."""
-    found = {":".join(name.rsplit(".", 1)) for name in _MENTION.findall(page)}
+    documented_names = {":".join(name.rsplit(".", 1)) for name in _MENTION.findall(page)}
     for module, names in _IMPORT.findall(page):
-        found.update(f"{module}:{name}" for name in names.split(", "))
-    return sorted(found)
+        documented_names.update(f"{module}:{name}" for name in names.split(", "))
+    return sorted(documented_names)
 
 
 def _defined(body):
@@ -56,7 +56,7 @@ def _is_field(name):
     """Return whether a member is set on instances; the entry of its class lists it, if any."""
     owner, _dot, member = name.rpartition(".")
     kind = _resolve(owner)
-    return not hasattr(kind, member) or member in {one.name for one in _parameters(kind) or ()}
+    return not hasattr(kind, member) or member in {param.name for param in _parameters(kind) or ()}
 
 
 def _resolve(name):
@@ -100,13 +100,13 @@ def _entry(name):
 
 
 def _words(parameters):
-    words = []
-    for one in parameters:
-        if one.kind is Parameter.KEYWORD_ONLY and not any(word[0] == "*" for word in words):
-            words.append("*")
-        stars = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: "**"}.get(one.kind, "")
-        words.append(f"{stars}{one.name}{'' if one.default is one.empty else '='}")
-    return words
+    tokens = []
+    for param in parameters:
+        if param.kind is Parameter.KEYWORD_ONLY and not any(word[0] == "*" for word in tokens):
+            tokens.append("*")
+        stars = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: "**"}.get(param.kind, "")
+        tokens.append(f"{stars}{param.name}{'' if param.default is param.empty else '='}")
+    return tokens
 
 
 def lost(promised):
@@ -131,20 +131,22 @@ def lost(promised):
 def incompatibility(before, now):
     """Return why a call that fitted the parameters `before` may not fit; empty if all do."""
     for index, word in enumerate(_positional(before)):
-        if [one.rstrip("=") for one in _positional(now)[index : index + 1]] != [word.rstrip("=")]:
+        if [param.rstrip("=") for param in _positional(now)[index : index + 1]] != [
+            word.rstrip("=")
+        ]:
             return f"{word.rstrip('=')} is no longer parameter {index + 1}"
     for word in before:
         if word.startswith("*"):
-            if word != "*" and _stars(word) not in {_stars(one) for one in now if one != "*"}:
+            if word != "*" and _stars(word) not in {_stars(param) for param in now if param != "*"}:
                 return f"{word} is gone"
-        elif word.rstrip("=") not in {one.rstrip("=") for one in now}:
+        elif word.rstrip("=") not in {param.rstrip("=") for param in now}:
             return f"{word.rstrip('=')} is gone"
     required = (word for word in now if not word.startswith("*") and not word.endswith("="))
     return next((f"{word} is now required" for word in required if word not in before), "")
 
 
 def _positional(words):
-    return words[: next((at for at, word in enumerate(words) if word[0] == "*"), len(words))]
+    return words[: next((index for index, word in enumerate(words) if word[0] == "*"), len(words))]
 
 
 def _stars(word):

@@ -71,8 +71,8 @@ def write(build):
 
 def _spec_and_tree(build):
     shutil.copy(HERE / "spec.yaml", build.folder)
-    shown = build.run("spec", "show", "--spec", "spec.yaml").stdout
-    (build.folder / "shown.yaml").write_text(shown)
+    output = build.run("spec", "show", "--spec", "spec.yaml").stdout
+    (build.folder / "shown.yaml").write_text(output)
     build.expect("spec", build.json("spec", "show", "--spec", "spec.yaml"))
     build.run("render", "--spec", "spec.yaml", "-o", "tree")
     if "--helm" in build.run("render", "--help").stdout:
@@ -101,7 +101,7 @@ def _folder_and_copy(build):
 def damage(folder):
     """Overwrite the length of one key in the append-only file."""
     files = folder.glob("appendonlydir/*.incr.aof")
-    (file,) = (one for one in files if b"$6\r\nmiddle" in one.read_bytes())
+    (file,) = (path for path in files if b"$6\r\nmiddle" in path.read_bytes())
     file.write_bytes(file.read_bytes().replace(b"$6\r\nmiddle", b"\0\0\0\0middle"))
 
 

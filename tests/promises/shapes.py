@@ -69,7 +69,7 @@ def of_type(annotation, path=""):
 
 
 def _of_type(info, path, enclosing):
-    place = path or "."
+    label = path or "."
     if isinstance(info, inspect.Metadata):
         yield from _of_type(info.type, path, enclosing)
     elif isinstance(info, inspect.UnionType):
@@ -78,18 +78,18 @@ def _of_type(info, path, enclosing):
     elif isinstance(info, _RECORDS):
         yield from _of_record(info, path, enclosing)
     elif isinstance(info, _ARRAYS):
-        yield f"{place} array"
+        yield f"{label} array"
         yield from _of_type(info.item_type, f"{path}[]", enclosing)
     elif isinstance(info, inspect.TupleType):
-        yield f"{place} array"
+        yield f"{label} array"
         for index, item in enumerate(info.item_types):
             yield from _of_type(item, f"{path}[{index}]", enclosing)
     elif isinstance(info, inspect.DictType):
-        yield f"{place} map"
+        yield f"{label} map"
         yield from _of_type(info.key_type, f"{path}{{key}}", enclosing)
         yield from _of_type(info.value_type, f"{path}{{}}", enclosing)
     else:
-        yield from (f"{place} {fact}" for fact in _of_scalar(info))
+        yield from (f"{label} {fact}" for fact in _of_scalar(info))
 
 
 def _of_scalar(info):
@@ -105,14 +105,14 @@ def _of_scalar(info):
 def _of_record(info, path, enclosing):
     if tag := getattr(info, "tag", None):
         path = f"{path}<{info.tag_field}={tag}>".replace(" ", "_")
-    place = path or "."
+    label = path or "."
     if info.cls in enclosing:
-        yield f"{place} recursive"
+        yield f"{label} recursive"
         return
     is_positional = isinstance(info, inspect.NamedTupleType) or getattr(info, "array_like", False)
-    yield f"{place} {'array' if is_positional else 'object'}"
+    yield f"{label} {'array' if is_positional else 'object'}"
     if getattr(info, "forbid_unknown_fields", False):
-        yield f"{place} refuses unknown fields"
+        yield f"{label} refuses unknown fields"
     omits_defaults = (
         isinstance(info, inspect.StructType) and info.cls.__struct_config__.omit_defaults
     )

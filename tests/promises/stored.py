@@ -77,9 +77,9 @@ class Samples(Today):
     def hold_contents(self, name, *options):
         """Start a server, and compare all that it holds with `expected/NAME.json`."""
         with self.up(*options) as variables:
-            found = jobs.contents(jobs.master_url(variables))
-        self.hold(missing(self.expected(name), found, name))
-        self.hold(f"{name} has gained {key}" for key in found.keys() - self.expected(name).keys())
+            actual = jobs.contents(jobs.master_url(variables))
+        self.hold(missing(self.expected(name), actual, name))
+        self.hold(f"{name} has gained {key}" for key in actual.keys() - self.expected(name).keys())
 
 
 def _sort_sets(fields):

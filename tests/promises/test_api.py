@@ -88,8 +88,8 @@ def test_a_directory_that_git_pull_left_behind_hides_nothing(tmp_path):
     shutil.copytree(ROOT / "src/sturdis", tmp_path / "sturdis", ignore=without_caches)
     (tmp_path / "sturdis/spec/__pycache__").mkdir(parents=True)
     program = "import inspect; from sturdis.spec import Spec; print(inspect.getfile(Spec))"
-    done = python("-W", "ignore", "-c", program, cwd=tmp_path, text=True)
-    assert done.stdout == f"{tmp_path}/sturdis/model/spec/__init__.py\n", done.stderr
+    result = python("-W", "ignore", "-c", program, cwd=tmp_path, text=True)
+    assert result.stdout == f"{tmp_path}/sturdis/model/spec/__init__.py\n", result.stderr
 
 
 @pytest.mark.slow
@@ -105,9 +105,9 @@ def test_a_backup_process_of_0_4_0_can_start_its_maintenance(tmp_path):
         wait_until_stored(server)
         request = Round(str(store), Address(LOOPBACK, server.port), Policy(), is_proof_only=True)
         sent = re.sub(rb"sturdis\.(data|model)\.", b"sturdis.", pickle.dumps(request, protocol=3))
-        done = python("-P", "-m", "sturdis.restore.maintenance", input=sent)
-    assert done.stderr == b""
-    outcome = msgspec.json.decode(done.stdout, type=Outcome)
+        result = python("-P", "-m", "sturdis.restore.maintenance", input=sent)
+    assert result.stderr == b""
+    outcome = msgspec.json.decode(result.stdout, type=Outcome)
     assert outcome.failed is None
     assert not outcome.proven.proof.differences
 
@@ -117,12 +117,12 @@ def test_old_and_new_paths_have_the_same_types_in_the_wheel(tmp_path):
     build = "import sys, build_backend; build_backend.build_wheel(sys.argv[1])"
     python("-B", "-c", build, tmp_path, cwd=ROOT, env=os.environ | {"PYTHONPATH": "scripts"})
     venv.create(tmp_path / "venv", symlinks=True)
-    (site,) = tmp_path.glob("venv/lib/*/site-packages")
+    (backup_env,) = tmp_path.glob("venv/lib/*/site-packages")
     with zipfile.ZipFile(*tmp_path.glob("*.whl")) as wheel:
-        wheel.extractall(site)
-        (record,) = site.glob("*.dist-info/RECORD")
+        wheel.extractall(backup_env)
+        (record,) = backup_env.glob("*.dist-info/RECORD")
         assert {*re.findall(r"(?m)^[^,]+(?=,)", record.read_text())} == {*wheel.namelist()}
-    (site / "msgspec").symlink_to(Path(sysconfig.get_path("purelib"), "msgspec"))
+    (backup_env / "msgspec").symlink_to(Path(sysconfig.get_path("purelib"), "msgspec"))
 
     lines = ["from sturdis import __version__, address, api", "api.fly"]
     for module, name in DOCUMENTED:

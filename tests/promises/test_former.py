@@ -33,22 +33,22 @@ def old(name):
 @pytest.mark.slow
 def test_the_example_of_71b5e86_runs_unchanged(tmp_path):
     example = releases.FOLDER / "71b5e86/programs/kill9.py"
-    done = Today(tmp_path).run(
+    result = Today(tmp_path).run(
         "up", "--ephemeral", *EMBEDDED, "--drills", "--", sys.executable, example
     )
-    assert " processed, 0 lost\n" in done.stdout
-    assert "pass          kills 2, as expected" in done.stdout
-    assert "DeprecationWarning: sturdis.wiring.drill is deprecated" in done.stderr
+    assert " processed, 0 lost\n" in result.stdout
+    assert "pass          kills 2, as expected" in result.stdout
+    assert "DeprecationWarning: sturdis.wiring.drill is deprecated" in result.stderr
 
 
 @pytest.mark.slow
 def test_library_calls_of_71b5e86_return_the_same_results():
     program = Path(__file__).with_name("library_user.py")
-    done = subprocess.run([sys.executable, program], capture_output=True, text=True, check=False)
-    assert done.stdout.splitlines() == [
+    result = subprocess.run([sys.executable, program], capture_output=True, text=True, check=False)
+    assert result.stdout.splitlines() == [
         "call 1", "resolve False", "heal []", "copy 3", "sample-password", "sample-password",
         "up 0 True 62914560", "repair False", "doctor 0", "spec.unreadable",
-    ], done.stderr  # fmt: skip
+    ], result.stderr  # fmt: skip
 
 
 def test_moved_names_resolve_and_warn():
@@ -56,10 +56,10 @@ def test_moved_names_resolve_and_warn():
         imported = importlib.import_module(module)  # without a warning: those are errors here
         for name in names.keys() - {former.ALL}:
             home, current = former.today(module, name)
-            with warnings.catch_warnings(record=True, action="always") as caught:
+            with warnings.catch_warnings(record=True, action="always") as recorded:
                 value = getattr(imported, name)
             assert value is getattr(importlib.import_module(home), current)
-            assert [(one.category, one.filename) for one in caught] == [
+            assert [(warning.category, warning.filename) for warning in recorded] == [
                 (DeprecationWarning, __file__)
             ]
 
@@ -72,8 +72,8 @@ def test_functions_and_classes_of_0_2_0_are_kept_or_listed():
 
 def test_former_modules_support_star_import():
     program = "from sturdis.core.errors import *; print(SturdisError.__module__)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
-    assert done.stdout == b"sturdis.errors\n"
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert result.stdout == b"sturdis.errors\n"
 
 
 def test_the_warning_names_the_new_place():
@@ -99,7 +99,7 @@ def test_a_server_is_reached_with_the_former_request(tmp_path):
         wiring.call(["set", "key", "value"], request)
         assert wiring.call(["strlen", "key"], request) == 5
         findings = wiring.verify(request, read_only=True).findings
-        assert {one.check: one.verdict for one in findings}["ping"] is Verdict.PASS
+        assert {finding.check: finding.verdict for finding in findings}["ping"] is Verdict.PASS
 
 
 @quiet
@@ -135,11 +135,11 @@ def test_new_jobs_and_the_newest_events_are_read_as_in_0_3_0(tmp_path):
                 " children: [{ name: 'child', queueName: 'mails', opts: { jobId: 'child' } }] });"
                 "await add('mails', { jobId: 'single', deduplication: { id: 'once' } });"
             )
-        with Link(server) as link:
+        with Link(server) as conn:
             ids = [b"parent", b"child", b"single", b"missing"]
-            found = old("jobs.reader:read_new")(link, queue, ids, {b"parent"})
-            (reply,) = ask(link, [old("redis.events:ask_newest")(queue, 2)])
-    assert {job_id: (job.fields["name"], job.parts) for job_id, job in found.items()} == {
+            jobs = old("jobs.reader:read_new")(conn, queue, ids, {b"parent"})
+            (reply,) = ask(conn, [old("redis.events:ask_newest")(queue, 2)])
+    assert {job_id: (job.fields["name"], job.parts) for job_id, job in jobs.items()} == {
         b"parent": ("parent", {"dependencies": ["bull:mails:child"]}),
         b"child": ("child", {}),
         b"single": ("job", {"deduplication": ["once", "-1"]}),
@@ -169,7 +169,7 @@ def test_drills_are_listed_run_and_reported_with_the_former_request():
     choices = old("core.drill.stored:Choices")(server="embedded")
     drill = str(Path(__file__).with_name("drill.yaml"))
     request = old("core.drill.asking:DrillRequest")(choices, (drill,), seed=7)
-    assert [(one.scenario.name, one.lacking) for one in wiring.list_drills(request)] == [
+    assert [(entry.scenario.name, entry.lacking) for entry in wiring.list_drills(request)] == [
         ("sample", ())
     ]
     listener = Listener()

@@ -56,10 +56,10 @@ def test_json_has_standard_keys_for_server_and_queue(present_fields):
     paths = {field.rpartition(" ")[0] for field in present_fields}
     servers = (re.fullmatch(r"(.* (?:\.\[\])?)\.(?:url|address|ended)", path) for path in paths)
     queues = (re.fullmatch(r"(.*)\.queue", path) for path in paths)
-    wanted = {f"{found[1]}.target" for found in servers if found}
-    wanted |= {f"{found[1]}.prefix" for found in queues if found}
-    assert len(wanted) > 10
-    assert not sorted(wanted - paths)
+    expected = {f"{match[1]}.target" for match in servers if match}
+    expected |= {f"{match[1]}.prefix" for match in queues if match}
+    assert len(expected) > 10
+    assert not sorted(expected - paths)
 
 
 def test_doctor_names_the_former_ids_of_a_finding(present_fields):

@@ -94,7 +94,9 @@ def test_a_newer_tree_is_refused_and_left_alone(build, options):
     append(build.folder / "spec.yaml", "labels: {team: mail}\n")
 
     def contents():
-        return {one: one.read_bytes() for one in build.folder.glob("tree/**/*") if one.is_file()}
+        return {
+            path: path.read_bytes() for path in build.folder.glob("tree/**/*") if path.is_file()
+        }
 
     before = contents()
     assert (

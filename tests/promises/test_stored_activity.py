@@ -19,14 +19,14 @@ def test_a_flow_the_job_order_and_schedulers_are_restored_from_the_journal(store
         url = variables["REDIS_URL"]
         restore = ("restore", "journaled-flows", "--all-queues", "--into", url)
         stored.run(*restore, "--yes", "--no-pause")
-        found = of_jobs(jobs.contents(url), FLOW_QUEUE)
+        actual = of_jobs(jobs.contents(url), FLOW_QUEUE)
     expected = of_jobs(stored.expected("journaled-flows"), FLOW_QUEUE)
     # A journal does not store completed jobs. The child's result is in its parent's keys.
     (completed_child,) = expected.pop(f"bull:{FLOW_QUEUE}:completed")
     del expected[f"bull:{FLOW_QUEUE}:{completed_child}"]
     assert any(key.endswith(":processed") for key in expected)
-    stored.hold(missing(expected, found, "journaled-flows"))
-    stored.hold(f"{key} was not on the server" for key in found.keys() - expected.keys())
+    stored.hold(missing(expected, actual, "journaled-flows"))
+    stored.hold(f"{key} was not on the server" for key in actual.keys() - expected.keys())
 
 
 @having("journaled-losses")
@@ -60,8 +60,8 @@ def test_a_job_that_was_restored_once_is_not_restored_again(stored):
             client.hset(REMOVAL_RECORD, mapping=record)
         for state in ("delayed", "waiting"):
             stored.run("queues", "restore", f"removed-{state}.jsonl", "--yes", "--release", "6")
-        found = of_jobs(jobs.contents(variables["REDIS_URL"]))
-    assert sorted(found) == [f"bull:{jobs.QUEUE}:4", f"bull:{jobs.QUEUE}:delayed"]
+        actual = of_jobs(jobs.contents(variables["REDIS_URL"]))
+    assert sorted(actual) == [f"bull:{jobs.QUEUE}:4", f"bull:{jobs.QUEUE}:delayed"]
 
 
 @having("local-server.json")

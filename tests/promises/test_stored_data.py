@@ -65,9 +65,9 @@ def test_a_copy_serves_all_its_keys(stored):
 @having("state/sturdis/queues.log")
 def test_a_paused_queue_keeps_its_note(stored):
     with stored.up("--data", "single", *EMBEDDED):
-        shown = stored.json("queues", "show", jobs.QUEUE)
-    if not (shown["paused"] and str(shown["pause"]).endswith(": mail is down")):
-        stored.fail(f"the note of the pause is lost: {shown}")
+        details = stored.json("queues", "show", jobs.QUEUE)
+    if not (details["paused"] and str(details["pause"]).endswith(": mail is down")):
+        stored.fail(f"the note of the pause is lost: {details}")
 
 
 @having("repaired")
@@ -99,25 +99,25 @@ def test_exported_jobs_are_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         for export in sorted(stored.folder.glob("export-*.jsonl")):
             stored.run("queues", "restore", export, "--yes", "--release", "6")
-        found = jobs.contents(variables["REDIS_URL"])
-    stored.hold(missing(of_jobs(stored.expected("export")), found, "export"))
+        actual = jobs.contents(variables["REDIS_URL"])
+    stored.hold(missing(of_jobs(stored.expected("export")), actual, "export"))
 
 
 @having("whole.jsonl")
 def test_an_export_of_whole_queues_is_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         stored.run("queues", "restore", "whole.jsonl", "--yes")
-        found = jobs.contents(variables["REDIS_URL"])
-    stored.hold(missing(of_jobs(stored.expected("whole")), found, "whole"))
+        actual = jobs.contents(variables["REDIS_URL"])
+    stored.hold(missing(of_jobs(stored.expected("whole")), actual, "whole"))
 
 
 @having("changed")
 def test_a_repair_of_a_queue_is_undone(stored):
     with stored.up("--data", "changed", *EMBEDDED) as variables:
         stored.run("queues", "restore", "undo-repair.jsonl", "--yes", "--release", "6")
-        found = jobs.contents(variables["REDIS_URL"])
+        actual = jobs.contents(variables["REDIS_URL"])
     dropped = f"bull:{jobs.QUEUE}:5"
-    stored.hold(missing({dropped: stored.expected("changed")[dropped]}, found, "changed"))
+    stored.hold(missing({dropped: stored.expected("changed")[dropped]}, actual, "changed"))
 
 
 @having("undo-retry.jsonl")
@@ -127,9 +127,9 @@ def test_restores_undo_files_of_retry_and_promote(stored):
             stored.run(
                 "queues", "restore", f"undo-{task}.jsonl", "--again", "--yes", "--release", "6"
             )
-        found = jobs.contents(variables["REDIS_URL"])
+        actual = jobs.contents(variables["REDIS_URL"])
     keys = [f"bull:{jobs.QUEUE}:{name}" for name in ("2", "own-id", "4", "failed", "delayed")]
-    stored.hold(missing({key: stored.expected("changed")[key] for key in keys}, found, "changed"))
+    stored.hold(missing({key: stored.expected("changed")[key] for key in keys}, actual, "changed"))
 
 
 @having("exports")
@@ -140,8 +140,8 @@ def test_a_store_of_periodic_exports_restores_its_queue(stored):
         stored.run(
             "restore", "exports", "--queue", jobs.QUEUE, "--into", url, "--yes", "--no-pause"
         )
-        found = jobs.contents(url)
-    stored.hold(missing(of_jobs(stored.expected("exports")), found, "exports"))
+        actual = jobs.contents(url)
+    stored.hold(missing(of_jobs(stored.expected("exports")), actual, "exports"))
 
 
 @having("kept")
@@ -164,10 +164,10 @@ def test_an_archive_restores_all_its_keys(stored):
     stored.run("archive", "verify", store)
     stored.run("restore", store, "--into", "restored", *EMBEDDED)
     with stored.up("--data", "restored", *EMBEDDED) as variables:
-        found = jobs.contents(variables["REDIS_URL"])
+        actual = jobs.contents(variables["REDIS_URL"])
     expected, counter = stored.expected("archive"), f"bull:{jobs.QUEUE}:id"
-    assert int(found[counter]) >= int(expected.pop(counter))  # raised, so that no id is reused
-    stored.hold(missing(expected, found, "archive"))
+    assert int(actual[counter]) >= int(expected.pop(counter))  # raised, so that no id is reused
+    stored.hold(missing(expected, actual, "archive"))
 
 
 @having("migrate-marker.json")
@@ -195,8 +195,10 @@ def test_old_spec_keeps_its_meaning(stored):
 def render_over(stored, *options, spec="spec.yaml"):
     command = ("render", "--spec", spec, *options)
     changes = stored.json(*command)["changes"]
-    stored.hold(f"{one['path']} counts as edited" for one in changes if one["edited"])
-    stored.hold(f"{one['path']} is removed" for one in changes if one["change"] == "removed")
+    stored.hold(f"{change['path']} counts as edited" for change in changes if change["edited"])
+    stored.hold(
+        f"{change['path']} is removed" for change in changes if change["change"] == "removed"
+    )
     stored.run(*command, "--check")
 
 

@@ -19,8 +19,8 @@ from tests.promises.stored import having, missing, of_jobs
 def test_an_export_of_bull_is_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         stored.run("queues", "restore", "bull.jsonl", "--yes")
-        found = jobs.contents(variables["REDIS_URL"])
-    stored.hold(missing(of_jobs(stored.expected("bull"), BULL_QUEUE), found, "bull"))
+        actual = jobs.contents(variables["REDIS_URL"])
+    stored.hold(missing(of_jobs(stored.expected("bull"), BULL_QUEUE), actual, "bull"))
 
 
 @having("journaled")
@@ -29,7 +29,7 @@ def test_jobs_that_only_the_journal_has_are_restored(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         url = variables["REDIS_URL"]
         stored.run("restore", "journaled", "--all-queues", "--into", url, "--yes", "--no-pause")
-        found = jobs.contents(url)
+        actual = jobs.contents(url)
     expected = stored.expected("journaled")
     # A journal has a job as it was first read, and then only its events, with their own times.
     for job in ("mails:bad", "mails:last", "pages:of-bull"):
@@ -38,8 +38,8 @@ def test_jobs_that_only_the_journal_has_are_restored(stored):
         del expected["bull:mails:bad"][field]
     failed = expected["bull:mails:failed"]
     failed["bad"] = pytest.approx(failed["bad"], abs=1000)
-    stored.hold(missing(of_jobs(expected) | of_jobs(expected, BULL_QUEUE), found, "journaled"))
-    assert f"bull:{jobs.QUEUE}:unwanted" not in found
+    stored.hold(missing(of_jobs(expected) | of_jobs(expected, BULL_QUEUE), actual, "journaled"))
+    assert f"bull:{jobs.QUEUE}:unwanted" not in actual
 
 
 @having("journaled")
@@ -77,17 +77,17 @@ def test_an_obliterate_is_listed_and_undone(stored):
         url = variables["REDIS_URL"]
         undo = ("--queue", jobs.QUEUE, "--to", "before:obliterate", "--into", url, *EMBEDDED)
         stored.run("restore", "obliterated", *undo, "--yes", "--no-pause")
-        found = jobs.contents(url)
-    stored.hold(missing(of_jobs(stored.expected("obliterated")), found, "obliterated"))
+        actual = jobs.contents(url)
+    stored.hold(missing(of_jobs(stored.expected("obliterated")), actual, "obliterated"))
 
 
 @having("set-back")
 def test_a_time_after_a_step_of_the_clock_is_restored(stored):
     expected = stored.expected("set-back")
     point = ("--to", str(expected["time_ms"]))
-    done = stored.run("restore", "set-back", *point, "--into", "restored", *EMBEDDED)
-    assert "clock was set back" in done.stderr
+    result = stored.run("restore", "set-back", *point, "--into", "restored", *EMBEDDED)
+    assert "clock was set back" in result.stderr
     with stored.up("--data", "restored", *EMBEDDED) as variables:
         stored.run("queues", "resume", "--restored")
-        found = jobs.contents(variables["REDIS_URL"])
-    stored.hold(missing(of_jobs(expected["contents"]) | {"first": "0"}, found, "set-back"))
+        actual = jobs.contents(variables["REDIS_URL"])
+    stored.hold(missing(of_jobs(expected["contents"]) | {"first": "0"}, actual, "set-back"))

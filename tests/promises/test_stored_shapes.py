@@ -83,8 +83,8 @@ def modules_with_formats():
 def test_every_module_that_may_store_data_is_listed():
     sources = source_by_module()
     listed = modules_with_formats().union(*map(str.split, NOT_STORED.values()))
-    found = {module for module, source in sources.items() if STORES_DATA.search(source)}
-    unlisted, removed = sorted(found - listed), sorted(listed - sources.keys())
+    storing_modules = {module for module, source in sources.items() if STORES_DATA.search(source)}
+    unlisted, removed = sorted(storing_modules - listed), sorted(listed - sources.keys())
     assert not unlisted, f"add {unlisted} to FORMATS or NOT_STORED in stored_formats.py"
     assert not removed, f"stored_formats.py lists {removed}, which do not exist"
 
@@ -119,7 +119,7 @@ def test_every_versioned_or_decoded_class_is_part_of_a_format():
     for stored in FORMATS.values():
         classes_in(inspect.multi_type_info(stored.types_by_path().values()), covered)
     covered = {base for cls in covered for base in cls.__mro__}
-    storing, found = modules_with_formats(), set()
+    storing, stored_classes = modules_with_formats(), set()
     for module, source in source_by_module().items():
         if module not in storing and "    format: " not in source:
             continue
@@ -129,9 +129,9 @@ def test_every_versioned_or_decoded_class_is_part_of_a_format():
         if module in storing:
             names.update(decoded_names(tree))
         members = vars(importlib.import_module(f"sturdis.{module}"))
-        found |= {members[name] for name in names if isinstance(members.get(name), type)}
-    assert stored_formats.resolve("health.watch.observe.observer:Stored") in found
-    unlisted = sorted(f"{cls.__module__}:{cls.__name__}" for cls in found - covered)
+        stored_classes |= {members[name] for name in names if isinstance(members.get(name), type)}
+    assert stored_formats.resolve("health.watch.observe.observer:Stored") in stored_classes
+    unlisted = sorted(f"{cls.__module__}:{cls.__name__}" for cls in stored_classes - covered)
     assert not unlisted, f"add {unlisted} to FORMATS in stored_formats.py"
 
 

@@ -59,12 +59,12 @@ def test_watch_sends_pending_messages_without_repeats(stored):
 def test_the_history_of_watch_keeps_every_point_and_notice(stored):
     expected = stored.expected("watch")
     history = History(stored.folder / "watch/history.db", 60)
-    for span, at, queue, *figures in expected["queues"]:
-        point = dict(history.queue(queue, span, at))[at]
-        stored.hold(missing(figures, list(point)[: len(figures)], f"{queue} at {at}"))
-    for span, at, *memory in expected["memory"]:
-        point = dict(history.memory(span, at))[at]
-        stored.hold(missing(memory, list(point)[: len(memory)], f"memory at {at}"))
+    for span, timestamp, queue, *stats in expected["queues"]:
+        point = dict(history.queue(queue, span, timestamp))[timestamp]
+        stored.hold(missing(stats, list(point)[: len(stats)], f"{queue} at {timestamp}"))
+    for span, timestamp, *memory in expected["memory"]:
+        point = dict(history.get_memory_series(span, timestamp))[timestamp]
+        stored.hold(missing(memory, list(point)[: len(memory)], f"memory at {timestamp}"))
     notices = json.loads(msgspec.json.encode(history.notices()))
     stored.hold(missing(expected["notices"], notices, "notices"))
 

@@ -9,5 +9,5 @@ class Today(Build):
     def _start(self, words, **streams):
         return preloaded.Process(words, **streams, env=self.environ, cwd=self.folder)
 
-    def attempt(self, *words):
-        return preloaded.run(words, seconds=PATIENCE, env=self.environ, cwd=self.folder)
+    def attempt(self, *args):
+        return preloaded.run(args, seconds=PATIENCE, env=self.environ, cwd=self.folder)

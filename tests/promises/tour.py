@@ -109,12 +109,12 @@ def _routes(build):
 def _calls(build, lines):
     for line in lines:
         own, dashes, command = line.partition(" -- ")
-        words = own.split()
-        done = build.attempt(*words, "--json", *f"{dashes}{command}".split())
-        is_group = words[0] in {"archive", "drill", "queues", "spec"}
-        modes = {"--heal", "--append-only", "--free-memory", "--undo"}.intersection(words)
-        label = " ".join((*words[: 1 + is_group], *modes))
-        for text in (done.stderr if command else done.stdout).splitlines():
+        args = own.split()
+        result = build.attempt(*args, "--json", *f"{dashes}{command}".split())
+        is_group = args[0] in {"archive", "drill", "queues", "spec"}
+        modes = {"--heal", "--append-only", "--free-memory", "--undo"}.intersection(args)
+        label = " ".join((*args[: 1 + is_group], *modes))
+        for text in (result.stderr if command else result.stdout).splitlines():
             value = json.loads(text) if text.startswith(("{", "[")) else None
             if value is not None and not (isinstance(value, dict) and value.keys() == {"error"}):
                 yield from fields(label, value)

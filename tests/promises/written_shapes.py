@@ -124,11 +124,11 @@ def watch_history(written):
 
 
 def stream_object_names(_written):
-    chain, place = layout.chain_name(REPLICATION_ID, TIME_MS), layout.Place(1, 2, TIME_MS)
+    chain, position = layout.chain_name(REPLICATION_ID, TIME_MS), layout.Place(1, 2, TIME_MS)
     return _examples(
         marker_name=layout.MARKER,
         chain_name=chain,
-        segment_name=str(layout.SegmentObject(place, count=3)),
+        segment_name=str(layout.SegmentObject(position, count=3)),
         segment_prefix=layout.HEAD.decode(),
         index_name=layout.index_name(chain, 2),
         snapshot_suffixes=[layout.SNAPSHOT, layout.RECORD],

@@ -68,14 +68,14 @@ def test_follows_sentinel_failover(tmp_path):
 @pytest.mark.slow
 def test_shows_queues_of_all_cluster_masters_or_refuses(tmp_path):
     with clustered(tmp_path, binaries.find_embedded()) as servers:
-        at, names = f"redis://{LOOPBACK}:{servers[0].port}", ("{a}", "{b}")
+        target, names = f"redis://{LOOPBACK}:{servers[0].port}", ("{a}", "{b}")
         for name in names:
             owner(servers, name).call("HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0")
-        with page_of(at) as url:
+        with page_of(target) as url:
             wait_until(lambda: all(name in asked(f"{url}api/queues")[1] for name in names), "both")
         servers[1].kill()
-        refused = sturdis("queues", "board", "--modules", str(MODULES), at)
-        assert error_code(refused) == "target.cluster"
+        result = sturdis("queues", "board", "--modules", str(MODULES), target)
+        assert error_code(result) == "target.cluster"
 
 
 def test_shows_queues_read_only(server):
@@ -127,13 +127,13 @@ def test_exits_on_a_stale_server_password(tmp_path):
     with start_server(tmp_path / "data", "--requirepass", "new", ready="") as server:
         (tmp_path / "redis").write_text("outdated")
         redis = {"host": LOOPBACK, "port": server.port, "hasPassword": True}
-        done = subprocess.run(
+        result = subprocess.run(
             board.command(MODULES), env=in_a_pod(redis, tmp_path), stdin=subprocess.DEVNULL,
             capture_output=True, text=True, check=False,
         )  # fmt: skip
-    assert done.returncode == 1
-    assert "WRONGPASS" in done.stderr
-    assert "outdated" not in done.stderr
+    assert result.returncode == 1
+    assert "WRONGPASS" in result.stderr
+    assert "outdated" not in result.stderr
 
 
 JOBS = {

@@ -82,8 +82,8 @@ def test_a_backup_with_jobs_named_like_markers_is_proven(link, tmp_path):
     add(link, LIKE_MARKERS)
     store = open_store(str(tmp_path / "store"))
     taking.take(at_address(str(link.address)), store, 3_600_000)
-    done = sturdis("archive", "prove", str(link.address), str(tmp_path / "store"), "--json")
-    assert (done.returncode, json.loads(done.stdout)["jobs"]) == (0, 4)
+    result = sturdis("archive", "prove", str(link.address), str(tmp_path / "store"), "--json")
+    assert (result.returncode, json.loads(result.stdout)["jobs"]) == (0, 4)
 
 
 @pytest.mark.slow
@@ -97,8 +97,8 @@ def test_check_reports_a_job_named_like_a_marker_that_lost_its_hash(link):
 @pytest.mark.slow
 def test_export_reports_the_jobs_that_are_named_like_keys_of_bullmq(link, tmp_path):
     add(link, [b"first", b"events", b"marker", b"last"])
-    done = queues(link, "export", "-o", tmp_path / "export")
-    assert "skipped 2 jobs" in done.stderr
+    result = queues(link, "export", "-o", tmp_path / "export")
+    assert "skipped 2 jobs" in result.stderr
     link.call("FLUSHALL")
     undo(link, tmp_path / "export")
     assert waiting(link) == [b"first", b"last"]

@@ -40,8 +40,8 @@ def changed(request, tmp_path_factory):
     with start_server(tmp_path_factory.mktemp("server") / "data") as server:
         script = SUPPORT / "changes.mjs"
         command = [tiers.program("node"), str(script), str(server.port), request.param]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stderr
         with Link(Address(LOOPBACK, server.port)) as link:
             yield link, PACKAGES[request.param]
 
@@ -72,7 +72,7 @@ def pair(task: str, found: str) -> tuple[Queue, Queue]:
     return Queue("bull", f"{task}-{found}-ours"), Queue("bull", f"{task}-{found}-theirs")
 
 
-CASES = [(change, found) for change in CHANGED for found in ("open", "paused")]
+CASES = [(change, initial_state) for change in CHANGED for initial_state in ("open", "paused")]
 
 
 @pytest.mark.slow
@@ -88,9 +88,9 @@ def test_changes_match_bullmq(changed, change, found):
         action, part, ids = CHANGED[change]
         if part == "waiting" and found == "paused" and release < 6:
             part = "paused"
-        some = [job.encode() for job in ids]
-        assert carry_out(link, action, ours, part, some, release=release) == len(ids)
-        assert carry_out(link, action, ours, part, some, release=release) == 0, "once"
+        job_ids = [job.encode() for job in ids]
+        assert carry_out(link, action, ours, part, job_ids, release=release) == len(ids)
+        assert carry_out(link, action, ours, part, job_ids, release=release) == 0, "once"
     if (release, change, found) == (releases.BULL, "retry", "paused"):  # it loses them when resumed
         assert pausing.resume(link, ours, release)
         assert {*FAILED, "waits"} < set(texts(link.call("LRANGE", ours.key("wait"), 0, -1)))
@@ -200,8 +200,8 @@ def test_failed_children_are_restored_with_their_parent(link, tmp_path):
     link.call("ZADD", queue.key("1:unsuccessful"), 3, "bull:children:7", 4, "bull:children:8")
     before = state(link, queue)
     with Export(tmp_path / "jobs") as export:
-        for found in reader.read(link, queue, {b"1": b"2"}):
-            export.save(queue, "failed", found, release=6)
+        for jobs in reader.read(link, queue, {b"1": b"2"}):
+            export.save(queue, "failed", jobs, release=6)
         export.sync()
     assert carry_out(link, "remove", queue, "failed", [b"1"]) == 1
     assert put_back(link, tmp_path / "jobs") == 1
@@ -213,8 +213,8 @@ def test_new_jobs_never_reuse_restored_ids(link, tmp_path):
     queue = Queue("bull", "anew")
     fail(link, queue, "7", "b-9")
     with Export(tmp_path / "jobs") as export:
-        for found in reader.read(link, queue, {b"7": b"2", b"b-9": b"2"}):
-            export.save(queue, "failed", found, release=6)
+        for jobs in reader.read(link, queue, {b"7": b"2", b"b-9": b"2"}):
+            export.save(queue, "failed", jobs, release=6)
         export.sync()
     link.call("FLUSHALL")
     assert put_back(link, tmp_path / "jobs") == 2
@@ -232,8 +232,8 @@ def test_jobs_stay_visible_to_older_bullmq(server, link, depends):
     else:
         link.call("HSET", queue.key("2"), depends, 3)
     retry = ("queues", "retry", "mails", "--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
-    refused = sturdis(*retry)
-    assert "version with --release" in refused.stderr
+    result = sturdis(*retry)
+    assert "version with --release" in result.stderr
     assert link.call("ZCARD", queue.key("failed")) == 2
     assert sturdis(*retry, "--release", "5").returncode == 0
     assert link.call("ZCARD", queue.key("failed")) == 0
@@ -245,12 +245,12 @@ def test_restoring_a_prioritized_job_on_older_bullmq_needs_the_release(server, l
     link.call("HSET", queue.key("meta"), "opts.maxLenEvents", 10_000)
     link.call("HSET", queue.key("1"), "opts", "{}", "timestamp", 1, "priority", 7, "name", "x")
     link.call("RPUSH", queue.key("wait"), 1)
-    at = ("--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
-    sturdis("queues", "remove", "mails", "--state", "waiting", "--export", str(file), *at)
-    refused = sturdis("queues", "restore", str(file), *at)
-    assert "version with --release" in refused.stderr
+    options = ("--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
+    sturdis("queues", "remove", "mails", "--state", "waiting", "--export", str(file), *options)
+    result = sturdis("queues", "restore", str(file), *options)
+    assert "version with --release" in result.stderr
     assert link.call("LLEN", queue.key("wait")) == 0
-    assert sturdis("queues", "restore", str(file), "--release", "3", *at).returncode == 0
+    assert sturdis("queues", "restore", str(file), "--release", "3", *options).returncode == 0
     assert link.call("ZSCORE", queue.key("priority"), "1") == b"7"
 
 
@@ -261,8 +261,8 @@ def test_many_jobs_are_retried_in_their_order(link):
     fail(link, queue, *names)
     for name in names:
         link.call("ZADD", queue.key("failed"), 1000 - int(name), name)
-    found = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
-    *_, retried = find.change(link, queue, "retry", found, Export(None), release=6)
+    selection = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
+    *_, retried = find.change(link, queue, "retry", selection, Export(None), release=6)
     assert retried == len(names)
     assert line(link, queue) == names
 
@@ -307,8 +307,8 @@ def test_the_next_job_of_a_scheduler_waits_for_its_time(link):
         link.call("ZADD", queue.key("delayed"), 2, name)
     link.call("HSET", queue.key(job), "rjk", "report")
     link.call("ZADD", queue.key("repeat"), 4000000000000, "report")
-    some = [job.encode(), b"once"]
-    assert carry_out(link, "promote", queue, "delayed", some, release=6) == 1
+    job_ids = [job.encode(), b"once"]
+    assert carry_out(link, "promote", queue, "delayed", job_ids, release=6) == 1
     assert link.call("ZRANGE", queue.key("delayed"), 0, -1) == (job.encode(),)
 
 
@@ -349,9 +349,9 @@ def test_truncated_file_restores_its_complete_jobs(server, tmp_path):
         lines = saved_jobs(link, tmp_path / "jobs")
         (tmp_path / "jobs").write_bytes(b"".join(lines)[:-9])
         target = f"redis://{LOOPBACK}:{server.port}"
-        done = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
-        assert "The file is truncated" in done.stderr
-        assert "Restored 2 jobs" in done.stdout
+        result = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
+        assert "The file is truncated" in result.stderr
+        assert "Restored 2 jobs" in result.stdout
         assert count(link.call("ZCARD", "bull:mails:failed")) == 2
 
 
@@ -360,10 +360,10 @@ def test_damaged_line_is_reported_and_skipped_only_on_request(server, tmp_path):
         first, second, third = saved_jobs(link, tmp_path / "jobs")
         (tmp_path / "jobs").write_bytes(first + second[9:] + third)
         target = f"redis://{LOOPBACK}:{server.port}"
-        refused = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
-        assert "cannot read line 2 of jobs" in refused.stderr
+        result = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
+        assert "cannot read line 2 of jobs" in result.stderr
         assert not link.call("EXISTS", "bull:mails:failed")
-        advice = re.search(r"sturdis (queues restore .*)", refused.stderr)
+        advice = re.search(r"sturdis (queues restore .*)", result.stderr)
         assert advice
         assert "Restored 2 jobs" in sturdis(*shlex.split(advice[1]), "--yes", cwd=tmp_path).stdout
 
@@ -406,8 +406,10 @@ def test_interrupted_restore_adds_a_waiting_job_once(link, tmp_path):
     link.call("DEL", queue.key("wait"), *(queue.key(str(job)) for job in range(1, 4)))
     once = restore.restore(link, file, restore.read(file), lambda _back: None)
     assert (once.back, once.before) == (1, 2)
-    again = restore.restore(link, file, restore.read(file), lambda _back: None, again=True)
-    assert (again.back, again.in_use) == (2, 1)
+    repeated_result = restore.restore(
+        link, file, restore.read(file), lambda _back: None, again=True
+    )
+    assert (repeated_result.back, repeated_result.in_use) == (2, 1)
     link.call("FLUSHALL")
     assert put_back(link, file) == 3, "on a server that has lost them"
 

@@ -73,9 +73,9 @@ def test_damage_is_found_fixed_and_undone_and_then_each_job_runs_once(link, pack
     assert undo(link, tmp_path / "first").undone == 0
 
     fix(link, tmp_path / "second")
-    ran = node(link, package, "work").split()
-    assert sorted(name for name in ran if name != "tick") == ["again", "lost", "twice"]
-    assert ran.count("tick") >= (2 if is_new else 0)
+    processed_jobs = node(link, package, "work").split()
+    assert sorted(name for name in processed_jobs if name != "tick") == ["again", "lost", "twice"]
+    assert processed_jobs.count("tick") >= (2 if is_new else 0)
 
 
 @pytest.mark.slow
@@ -83,7 +83,9 @@ def test_damage_is_found_fixed_and_undone_and_then_each_job_runs_once(link, pack
 def test_a_repeatable_is_restarted_from_its_last_job(link, package, tmp_path):
     node(link, package, "repeatable")
     # It waits if it was due when it was added, as on a busy machine.
-    waiting = [one for one in link.call("LRANGE", "bull:mails:wait", 0, -1) if one[:2] != b"0:"]
+    waiting = [
+        entry for entry in link.call("LRANGE", "bull:mails:wait", 0, -1) if entry[:2] != b"0:"
+    ]
     (job,) = (*link.call("ZRANGE", "bull:mails:delayed", 0, -1), *waiting)
     link.call("DEL", "bull:mails:delayed", "bull:mails:wait")
     link.call("ZADD", "bull:mails:failed", now_ms(), job)
@@ -105,7 +107,7 @@ def test_stuck_parents_are_released_or_failed(link, package, tmp_path):
     link.call("DEL", "bull:reports:empty-parent:dependencies")
     kinds = (Kind.CHILD_FAILED, Kind.CHILD_GONE, Kind.CHILD_COMPLETED, Kind.NO_CHILDREN)
     assert found(link) == {(kind, "reports"): 1 for kind in kinds}
-    retry = check.check(link, QUICK).problems[0].cure[0]
+    retry = check.check(link, QUICK).problems[0].fixes[0]
     assert retry.words == ("queues", "retry", "other:parts", "failed-child")
     assert flows.count_stuck_parents(link, Queue("bull", "reports")) == 4
     before = contents(link)
@@ -118,8 +120,8 @@ def test_stuck_parents_are_released_or_failed(link, package, tmp_path):
         undo(link, tmp_path / choice)
         assert contents(link) == before
     fix(link, tmp_path / "last")
-    ran = dict(line.split() for line in node(link, package, "parents").splitlines())
-    assert ran == {"failed": "0", "gone": "0", "completed": "1", "empty": "0"}
+    processed_jobs = dict(line.split() for line in node(link, package, "parents").splitlines())
+    assert processed_jobs == {"failed": "0", "gone": "0", "completed": "1", "empty": "0"}
 
 
 @pytest.mark.slow
@@ -214,8 +216,10 @@ def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):
 @pytest.mark.slow
 def test_long_lists_are_walked_and_repaired_on_a_full_server(link, tmp_path):
     add(link, "first")
-    ids, at = range(1, 6_001), now_ms()
-    link.call_all([("HSET", f"bull:q:{n}", "timestamp", at, "opts", "{}") for n in ids if n % 100])
+    ids, timestamp = range(1, 6_001), now_ms()
+    link.call_all(
+        [("HSET", f"bull:q:{n}", "timestamp", timestamp, "opts", "{}") for n in ids if n % 100]
+    )
     link.call("LPUSH", "bull:q:wait", *(n for n in ids if n != 3_333))
     link.call("SET", "bull:q:id", 5_990)
     expected = {Kind.JOB_MISSING: 60, Kind.JOB_LOST: 1, Kind.COUNTER_BEHIND: 9}
@@ -248,7 +252,7 @@ def test_finished_schedulers_are_not_dead_and_duplicates_are_reported(link):
         if name == "late" or due == soon:
             add(link, f"repeat:{name}:{due}", "delayed", rjk=name, timestamp=1)
     add(link, f"repeat:removed:{soon}", "delayed", rjk="removed")
-    assert {one.kind: one.examples for one in check.check(link, QUICK).problems} == {
+    assert {problem.kind: problem.examples for problem in check.check(link, QUICK).problems} == {
         Kind.SCHEDULER_DEAD: ("dead: sync (every 1s)",),
         Kind.SCHEDULER_OVERDUE: ("late: sync (every 5s)",),
         Kind.SCHEDULER_DUPLICATE: (
@@ -301,8 +305,8 @@ def test_the_commands_show_a_plan_attribute_leaks_and_print_a_working_undo(link,
     assert "300 removed jobs" in queues(link, "repair", "--dry-run").stdout
     assert "usage.not_agreed" in queues(link, "repair").stderr
     assert link.call("DBSIZE") == 304
-    done = queues(link, "repair", "--yes", "--lost-jobs", "drop", "--export", tmp_path / "file")
-    assert (done.returncode, link.call("DBSIZE")) == (0, 3), done
+    result = queues(link, "repair", "--yes", "--lost-jobs", "drop", "--export", tmp_path / "file")
+    assert (result.returncode, link.call("DBSIZE")) == (0, 3), result
     assert queues(link, "restore", tmp_path / "file", "--yes").returncode == 0
     assert link.call("DBSIZE") == 304
 

@@ -138,9 +138,9 @@ def test_orphans_and_binary_data_round_trip(link, tmp_path):
     before = contents(link)
     link.call("SET", "bull:mails:de:leak", "gone")
     link.call("ZADD", "bull:mails:groups:a", 1, "b")
-    done = queues(link, "export", "--output", tmp_path / "all")
-    assert "1 orphaned" in done.stdout
-    assert "skipped 1 unrecognized key" in done.stderr
+    result = queues(link, "export", "--output", tmp_path / "all")
+    assert "1 orphaned" in result.stdout
+    assert "skipped 1 unrecognized key" in result.stderr
     link.call("FLUSHALL")
     assert "will run again" in queues(link, "restore", tmp_path / "all", "--yes").stderr
     assert contents(link) == before
@@ -177,10 +177,10 @@ def test_a_periodic_export_has_a_queue_whose_name_is_not_utf8(link, tmp_path):
     url, store = f"redis://{LOOPBACK}:{link.address.port}", str(tmp_path / "store")
     taking.take(at_address(url), open_store(store), 3_600_000)
     link.call("FLUSHALL")
-    done = sturdis("restore", store, "--queue", "caf\udce9", "--into", url, "--yes")
-    assert done.returncode == 0, done.stderr
+    result = sturdis("restore", store, "--queue", "caf\udce9", "--into", url, "--yes")
+    assert result.returncode == 0, result.stderr
     lists = (link.call("LRANGE", b"bull:caf\xe9:" + part, 0, -1) for part in (b"wait", b"paused"))
-    assert [job for some in lists for job in some] == [b"2", b"1"]
+    assert [job for entries in lists for job in entries] == [b"2", b"1"]
 
 
 def test_reserved_words_as_ids_are_jobs_and_not_queues(link, tmp_path):
@@ -279,16 +279,16 @@ def test_flow_with_conflicting_ids_is_restored_under_new_ids(link, tmp_path):
     add(link, 1, 2, timestamp=99)
     assert "mails 1" in queues(link, "restore", tmp_path / "all", "--dry-run").stdout
     assert link.call("EXISTS", "bull:mails:4") == 0
-    done = queues(link, "restore", tmp_path / "all", "--yes")
-    assert "now has the same ID.\nSkipped 1 more job in the same flows" in done.stdout
-    assert "--new-ids" in done.stdout
+    result = queues(link, "restore", tmp_path / "all", "--yes")
+    assert "now has the same ID.\nSkipped 1 more job in the same flows" in result.stdout
+    assert "--new-ids" in result.stdout
     assert [put_back(link, tmp_path / "all", new_ids=True).back for _ in range(2)] == [3, 0]
-    found = contents(link)
-    assert found[b"bull:mails:1-1:dependencies"] == {b"bull:mails:2-1", b"bull:mails:3"}
-    assert found[b"bull:mails:3"][b"parentKey"] == b"bull:mails:1-1"
-    assert json.loads(found[b"bull:mails:2-1"][b"parent"])["id"] == "1-1"
-    assert found[b"bull:mails:1"][b"timestamp"] == b"99"
-    assert found[b"bull:mails:id"] == b"4"
+    actual = contents(link)
+    assert actual[b"bull:mails:1-1:dependencies"] == {b"bull:mails:2-1", b"bull:mails:3"}
+    assert actual[b"bull:mails:3"][b"parentKey"] == b"bull:mails:1-1"
+    assert json.loads(actual[b"bull:mails:2-1"][b"parent"])["id"] == "1-1"
+    assert actual[b"bull:mails:1"][b"timestamp"] == b"99"
+    assert actual[b"bull:mails:id"] == b"4"
 
 
 def test_a_resumed_queue_is_not_paused_again(link, tmp_path):

@@ -50,21 +50,21 @@ def fill(link, part):
 
 
 def states(link):
-    found = {"wait": texts(link.call("LRANGE", QUEUE.key("wait"), 0, -1))}
+    by_state = {"wait": texts(link.call("LRANGE", QUEUE.key("wait"), 0, -1))}
     for part in ("failed", "delayed", "prioritized"):
-        found[part] = texts(link.call("ZRANGE", QUEUE.key(part), 0, -1, "WITHSCORES"))
-    return found
+        by_state[part] = texts(link.call("ZRANGE", QUEUE.key(part), 0, -1, "WITHSCORES"))
+    return by_state
 
 
 def whole_jobs(link):
     """Assert that each job is intact and in one state, and return the job IDs."""
-    found = states(link)
-    entries = Counter(job for job in found.pop("wait") if not is_marker(job))
-    entries.update(job for scored in found.values() for job in scored[::2])
+    by_state = states(link)
+    entries = Counter(job for job in by_state.pop("wait") if not is_marker(job))
+    entries.update(job for scored in by_state.values() for job in scored[::2])
     assert entries == Counter(job for job in "123" if link.call("EXISTS", QUEUE.key(job)))
     for job in entries:
         has_ended = link.call("HEXISTS", QUEUE.key(job), "finishedOn")
-        assert has_ended == (job in found["failed"][::2])
+        assert has_ended == (job in by_state["failed"][::2])
     if "1" in entries:
         assert link.call("EXISTS", QUEUE.key("1:logs"), QUEUE.key("de:d")) == 2
     return sorted(entries)
@@ -72,12 +72,12 @@ def whole_jobs(link):
 
 def each_failure(link, fault, part):
     """Fill the queue anew and give a failing link, for each command that a script runs."""
-    for at in count(1):
+    for command_number in count(1):
         fill(link, part)
-        with FailingLink(link.address.port, fault, at) as failing:
+        with FailingLink(link.address.port, fault, command_number) as failing:
             yield failing
         if not link.call("EXISTS", "reached"):
-            assert at > 10
+            assert command_number > 10
             return
 
 
@@ -143,8 +143,8 @@ def test_full_dragonfly_stand_in_refuses_retry_but_allows_removal(tmp_path):
         Link(parse(url)) as front,
     ):
 
-        def run(*words):
-            return sturdis("queues", *words, "--yes", "--target", url, cwd=tmp_path)
+        def run(*args):
+            return sturdis("queues", *args, "--yes", "--target", url, cwd=tmp_path)
 
         fill(link, "failed")
         before = states(link)

@@ -23,18 +23,18 @@ PIECES = ("4", "2", "\0", "\x01", "\ud83d", "\ude00", "😀", "é", '"', "\\", "
 NUMBERS = (0, 42, -1, 0.1, 1e20, 1e21, -1e19, 2**53, 5e-324, 1e308, float("nan"), float("inf"))
 
 
-def some_text(draw):
-    written = "".join(draw.choices(PIECES, k=draw.randrange(3)))
+def some_text(rng):
+    written = "".join(rng.choices(PIECES, k=rng.randrange(3)))
     return json.loads(json.dumps(written))  # joins two halves that make a pair
 
 
-def some_value(draw, depth=2):
-    kind = draw.randrange(5 if depth else 3)
+def some_value(rng, depth=2):
+    kind = rng.randrange(5 if depth else 3)
     if kind == 3:
-        return [some_value(draw, depth - 1) for _ in range(3)]
+        return [some_value(rng, depth - 1) for _ in range(3)]
     if kind == 4:
-        return {some_text(draw): some_value(draw, depth - 1) for _ in range(3)}
-    return (some_text(draw), draw.choice(NUMBERS), draw.choice((None, True, 10**30)))[kind]
+        return {some_text(rng): some_value(rng, depth - 1) for _ in range(3)}
+    return (some_text(rng), rng.choice(NUMBERS), rng.choice((None, True, 10**30)))[kind]
 
 
 def by_python(values):
@@ -44,10 +44,10 @@ def by_python(values):
 def by_node(values):
     script = "for (const one of eval(require('fs').readFileSync(0, 'utf8'))) console.log(JSON.stringify(one))"  # noqa: E501
     written = json.dumps(values).encode()
-    done = subprocess.run(
+    result = subprocess.run(
         [tiers.program("node"), "-e", script], input=written, capture_output=True, check=True
     )
-    return done.stdout.splitlines()
+    return result.stdout.splitlines()
 
 
 @pytest.fixture(
@@ -55,9 +55,9 @@ def by_node(values):
 )
 def samples(request):
     """Give the data of jobs, each with the job that stores it."""
-    draw = random.Random(33)  # noqa: S311
+    rng = random.Random(33)  # noqa: S311
     values = [
-        {"c": some_text(draw), "n": draw.choice(NUMBERS[:-2]), "noise": some_value(draw)}
+        {"c": some_text(rng), "n": rng.choice(NUMBERS[:-2]), "noise": some_value(rng)}
         for _ in range(150)
     ]
     return [*zip(values, map(job_with, request.param(values)), strict=True)]
@@ -75,36 +75,38 @@ def texts_in(value):
     if isinstance(value, dict):
         return [*value, *texts_in([*value.values()])]
     if isinstance(value, list):
-        return [text for one in value for text in texts_in(one)]
+        return [text for item in value for text in texts_in(item)]
     return [value] if isinstance(value, str) else []
 
 
 @pytest.mark.slow
 def test_data_selects_exactly_the_jobs_with_the_value(samples):
-    for wanted, _job in samples[:15]:
+    for expected, _job in samples[:15]:
         for key in "cn":
-            one = data_filter(f"{key}={json.dumps(wanted[key])}")
+            condition = data_filter(f"{key}={json.dumps(expected[key])}")
             for value, job in samples:
-                assert passes(job, data=[one]) is (value[key] == wanted[key])
+                assert passes(job, data=[condition]) is (value[key] == expected[key])
 
 
 @pytest.mark.parametrize("text", ["\0", "\ud83d", "😀", "é", "\\", "\n", "u0000"])
 def test_contains_matches_escaped_text(samples, text):
     for value, job in samples:
-        assert passes(job, contains=[text]) is any(text in one for one in texts_in(value))
+        assert passes(job, contains=[text]) is any(text in item for item in texts_in(value))
 
 
 @pytest.mark.slow
 @pytest.mark.tier("cel")
 def test_where_selects_exactly_the_jobs_with_the_value(samples):
-    for wanted, _job in samples[:12]:
-        literal = json.dumps(wanted["c"])
-        equal = where.condition(f"data.c == {literal} || data.n == {float(wanted['n'])!r}")
+    for expected, _job in samples[:12]:
+        literal = json.dumps(expected["c"])
+        equal = where.condition(f"data.c == {literal} || data.n == {float(expected['n'])!r}")
         inside = where.condition(f"data.c.contains({literal}) && size(data.c) == 2")
         for value, job in samples:
-            is_equal = value["c"] == wanted["c"] or value["n"] == wanted["n"]
+            is_equal = value["c"] == expected["c"] or value["n"] == expected["n"]
             assert passes(job, where=equal) is is_equal
-            assert passes(job, where=inside) is (wanted["c"] in value["c"] and len(value["c"]) == 2)
+            assert passes(job, where=inside) is (
+                expected["c"] in value["c"] and len(value["c"]) == 2
+            )
 
 
 @pytest.mark.tier("cel")
@@ -189,7 +191,7 @@ def test_truncated_names_stay_distinct():
 )
 def test_a_period_matches_only_jobs_whose_last_attempt_failed_in_it(state, fields, matches):
     search = Search([state], failed_after=5, failed_before=9)
-    assert search.holds(Job(b"1", fields), state, 0) is matches
+    assert search.matches(Job(b"1", fields), state, 0) is matches
 
 
 @pytest.mark.parametrize(

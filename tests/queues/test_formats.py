@@ -33,8 +33,8 @@ def server(started):
     return started
 
 
-def queues(server, *words):
-    return sturdis("queues", *words, "--target", f"redis://{LOOPBACK}:{server.port}")
+def queues(server, *args):
+    return sturdis("queues", *args, "--target", f"redis://{LOOPBACK}:{server.port}")
 
 
 def remove(server, path):
@@ -65,8 +65,8 @@ def test_jobs_are_restored_with_version_1_and_without(has_version, server, expor
 
 def test_nothing_is_restored_from_an_export_with_a_newer_line(server, export):
     export.write_text(f"{export.read_text()}{NEWER}\n")
-    refused = queues(server, "restore", str(export), "--yes", "--skip-damaged")
-    assert error_code(refused) == "format.newer"
+    result = queues(server, "restore", str(export), "--yes", "--skip-damaged")
+    assert error_code(result) == "format.newer"
     assert server.call("EXISTS", WAIT) == 0
 
 

@@ -17,31 +17,31 @@ pytestmark = pytest.mark.tier("embedded")
 @pytest.fixture
 def exported(tmp_path):
     """Yield a link to an emptied server, what it had, and the export of that."""
-    with start_server(tmp_path / "data") as server, Link(parse(url_of(server))) as link:
-        add(link, *range(1, 300))
-        before = contents(link)
-        assert queues(link, "export", "-o", tmp_path / "jobs.jsonl").returncode == 0
-        link.call("FLUSHALL")
-        yield link, before, (tmp_path / "jobs.jsonl").read_bytes()
+    with start_server(tmp_path / "data") as server, Link(parse(url_of(server))) as conn:
+        add(conn, *range(1, 300))
+        before = contents(conn)
+        assert queues(conn, "export", "-o", tmp_path / "jobs.jsonl").returncode == 0
+        conn.call("FLUSHALL")
+        yield conn, before, (tmp_path / "jobs.jsonl").read_bytes()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["jobs.jsonl.gz", "no-suffix"])
 def test_restores_the_same_jobs(exported, tmp_path, name):
-    link, before, plain = exported
+    conn, before, plain = exported
     # `cat a.gz b.gz` is a valid file too.
     (tmp_path / name).write_bytes(gzip.compress(plain[:1000]) + gzip.compress(plain[1000:]))
-    assert queues(link, "restore", tmp_path / name, "--yes").returncode == 0
+    assert queues(conn, "restore", tmp_path / name, "--yes").returncode == 0
     assert (
-        contents(link).items() >= {key: before[key] for key in before if b":id" not in key}.items()
+        contents(conn).items() >= {key: before[key] for key in before if b":id" not in key}.items()
     )
 
 
 def test_restores_nothing_from_a_damaged_file(exported, tmp_path):
-    link, _before, plain = exported
+    conn, _before, plain = exported
     packed = gzip.compress(plain)
     for damaged in (packed[:2], packed[:-20], packed[:-8] + bytes(8), packed[:50] + packed[60:]):
         (tmp_path / "jobs.gz").write_bytes(damaged)
-        refused = queues(link, "restore", tmp_path / "jobs.gz", "--yes", "--skip-damaged", "--json")
-        assert json.loads(refused.stdout)["error"]["code"] == "usage"
-        assert link.call("DBSIZE") == 0
+        result = queues(conn, "restore", tmp_path / "jobs.gz", "--yes", "--skip-damaged", "--json")
+        assert json.loads(result.stdout)["error"]["code"] == "usage"
+        assert conn.call("DBSIZE") == 0

@@ -43,7 +43,7 @@ def link(server):
 @pytest.fixture
 def run(server, tmp_path):
     target = f"redis://{LOOPBACK}:{server.port}"
-    return lambda *words: sturdis("queues", *words, "--target", target, cwd=tmp_path)
+    return lambda *args: sturdis("queues", *args, "--target", target, cwd=tmp_path)
 
 
 def add(link, job, state, data="{}", *fields):
@@ -60,13 +60,13 @@ def test_shows_job_with_its_flow_and_escapes_newlines(link, run):
     link.call("RPUSH", QUEUE.key("42:logs"), "began", FORGED)
     link.call("SADD", QUEUE.key("42:dependencies"), "bull:parts:7")
     link.call("HSET", QUEUE.key("42:processed"), "bull:parts:8", "5")
-    found = json.loads(run("show", "mails", "42", "--json").stdout)
-    assert (found["state"], found["data"], found["attempts"]) == ("failed", {"to": "ann"}, 2)
-    assert (found["parent"], found["logs"]) == ("bull:orders:1", ["began", FORGED])
-    assert [one["status"] for one in found["children"]] == ["pending", "completed"]
-    shown = run("show", "mails", "42").stdout
-    assert all(part in shown for part in ("ann", "began", "bull:orders:1", "bull:parts:7"))
-    assert not any(line.strip().startswith("sturdis") for line in shown.splitlines())
+    report = json.loads(run("show", "mails", "42", "--json").stdout)
+    assert (report["state"], report["data"], report["attempts"]) == ("failed", {"to": "ann"}, 2)
+    assert (report["parent"], report["logs"]) == ("bull:orders:1", ["began", FORGED])
+    assert [child["status"] for child in report["children"]] == ["pending", "completed"]
+    output = run("show", "mails", "42").stdout
+    assert all(part in output for part in ("ann", "began", "bull:orders:1", "bull:parts:7"))
+    assert not any(line.strip().startswith("sturdis") for line in output.splitlines())
     assert "job meta not found" in run("show", "mails", "meta").stderr
 
 
@@ -74,9 +74,9 @@ def test_named_jobs_are_changed_and_the_others_are_explained(link, run):
     for job, state in enumerate(("failed", "failed", "delayed", "delayed", "completed", "wait"), 1):
         add(link, str(job), state)
     retried = run("retry", "mails", "1", "5", "9", "--yes", "--json")
-    answer = json.loads(retried.stdout)
-    assert (retried.returncode, answer["jobs"]) == (1, 1)
-    assert [one["why"] for one in answer["skipped"]] == ["is completed", "does not exist"]
+    report = json.loads(retried.stdout)
+    assert (retried.returncode, report["jobs"]) == (1, 1)
+    assert [entry["why"] for entry in report["skipped"]] == ["is completed", "does not exist"]
     assert run("promote", "mails", "3", "--yes").returncode == 0
     assert run("remove", "mails", "6", "5", "--yes").returncode == 0
     assert run("remove", "mails", "", "--yes").returncode == 2
@@ -91,8 +91,8 @@ def test_a_job_that_cannot_be_evaluated_is_counted_and_stays(link, run):
     removed = run("remove", "mails", "--data", "c.id=42", "--yes")
     assert "job 3: data is not valid JSON" in removed.stderr
     assert "Removed 1 job in bull:mails\nSkipped 1 job that could not be checked" in removed.stdout
-    found = json.loads(run("find", "mails", "--contains", "421", "--json").stdout)
-    assert ([job["id"] for job in found["jobs"]], found["unevaluated"]) == (["2"], 1)
+    report = json.loads(run("find", "mails", "--contains", "421", "--json").stdout)
+    assert ([job["id"] for job in report["jobs"]], report["unevaluated"]) == (["2"], 1)
 
 
 def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
@@ -158,10 +158,10 @@ def test_all_queues_of_all_databases_are_searched(link, run):
             for job, data in enumerate(('{"c": 42}', '{"c": 7}', "{"), 1):
                 link.call("HSET", f"{base}:{job}", "data", data, "timestamp", 1)
                 link.call("LPUSH", f"{base}:wait", job)
-    found = json.loads(run("find", "--data", "c=42", "--json").stdout)
-    jobs = [(job["queue"], job.get("db"), job["id"]) for job in found["jobs"]]
+    report = json.loads(run("find", "--data", "c=42", "--json").stdout)
+    jobs = [(job["queue"], job.get("db"), job["id"]) for job in report["jobs"]]
     assert jobs == [("mails", None, "1"), ("sms", None, "1"), ("orders", 3, "1")]
-    assert (found["searched"], found["unevaluated"]) == (9, 3)
+    assert (report["searched"], report["unevaluated"]) == (9, 3)
     headline, table, more = run("find", "--limit", "4").stdout.split("\n\n")
     assert headline.startswith("4 matches in 3 queues")
     assert [line.split()[0] for line in table.splitlines()[1:]] == [*["mails"] * 3, "sms"]
@@ -182,7 +182,7 @@ def test_a_note_is_one_line_and_ends_with_its_pause(link):
     link.call("HDEL", QUEUE.key("meta"), "paused")  # as BullMQ resumes, and pauses again
     assert not discovery.existing(link, QUEUE).paused_by
     events = ["added"] * 600 + ["resumed", "paused"]
-    link.call_all([("XADD", QUEUE.key("events"), "*", "event", one) for one in events])
+    link.call_all([("XADD", QUEUE.key("events"), "*", "event", event) for event in events])
     link.call("HSET", QUEUE.key("meta"), "paused", 1)
     assert not discovery.existing(link, QUEUE).paused_by
 
@@ -216,33 +216,35 @@ def waiting(link):
 @pytest.mark.parametrize("share", [0.02, 0.3, 1])
 def test_the_list_is_whole_and_in_order_after_every_step(link, share):
     """Between steps, jobs leave at the tail and come at both ends."""
-    draw = random.Random(share)  # noqa: S311
+    rng = random.Random(share)  # noqa: S311
     link.call("EVAL", FILL, 0, 12_000 if share < 0.1 else 3_000)
     model = waiting(link)
-    wanted = {job: b"" for job in model if draw.random() < share}
-    steps = changes.change(link, "remove", QUEUE, "waiting", wanted, export=Export(None), release=6)
+    to_remove = {job: b"" for job in model if rng.random() < share}
+    steps = changes.change(
+        link, "remove", QUEUE, "waiting", to_remove, export=Export(None), release=6
+    )
     for number, step in enumerate(steps):
         gone = set(step.changed)
         model = [job for job in model if job not in gone]
         assert waiting(link) == model
-        taken, new = draw.choice((0, 5, 500)), [b"%d-%d" % (number, one) for one in range(100)]
+        taken, new = rng.choice((0, 5, 500)), [b"%d-%d" % (number, index) for index in range(100)]
         link.call("LTRIM", QUEUE.key("wait"), 0, -taken - 1)
         del model[:taken]
-        if draw.random() < 0.5:
+        if rng.random() < 0.5:
             link.call("LPUSH", QUEUE.key("wait"), *new)
             model += new
         else:
             link.call("RPUSH", QUEUE.key("wait"), *new)
             model[:0] = reversed(new)
     assert waiting(link) == model
-    assert wanted.keys().isdisjoint(model)
+    assert to_remove.keys().isdisjoint(model)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leaving", [1, 150, 2_500, 5_000])
 def test_concurrent_changes_skip_no_job(link, leaving):
     """Between pages, jobs come at the head, and so many leave around the last one that was read."""
-    draw = random.Random(leaving)  # noqa: S311
+    rng = random.Random(leaving)  # noqa: S311
     link.call("RPUSH", QUEUE.key("wait"), *range(1, 14_001))
     seen, gone = {}, set()
     for number, places in enumerate(lists.places(link, QUEUE, "waiting", 1_000)):
@@ -253,7 +255,7 @@ def test_concurrent_changes_skip_no_job(link, leaving):
             span = slice(max(0, end - leaving), end)
             gone.update(entries[span])
             del entries[span]
-            new = [b"%d-%d" % (number, one) for one in range(draw.choice((1, 3_000)))]
+            new = [b"%d-%d" % (number, index) for index in range(rng.choice((1, 3_000)))]
             link.call_all(
                 [("DEL", QUEUE.key("wait")), ("RPUSH", QUEUE.key("wait"), *new, *entries)]
             )
@@ -271,24 +273,24 @@ new Worker('mails', async (job) => console.log(job.id), { connection });
 @pytest.mark.tier("older-bullmq")
 def test_with_a_worker_each_job_is_removed_or_runs_once_in_order(server, link, tmp_path):
     link.call("EVAL", FILL, 0, 1_501)
-    every = waiting(link)
-    wanted = dict.fromkeys(every[1::2], b"")
+    all_jobs = waiting(link)
+    to_remove = dict.fromkeys(all_jobs[1::2], b"")
     command, folder = (
         [tiers.program("node"), "-e", WORKER, str(server.port)],
         Path(__file__).parents[1] / "bullmq",
     )
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as worker:
         try:
-            done = [worker.stdout.readline().strip()]
+            processed_jobs = [worker.stdout.readline().strip()]
             with Export(tmp_path / "jobs") as export:
-                steps = changes.change(link, "remove", QUEUE, "waiting", wanted, export=export)
+                steps = changes.change(link, "remove", QUEUE, "waiting", to_remove, export=export)
                 removed = {job for step in steps for job in step.changed}
-            while done[-1] not in {every[-1], b""}:
-                done.append(worker.stdout.readline().strip())
+            while processed_jobs[-1] not in {all_jobs[-1], b""}:
+                processed_jobs.append(worker.stdout.readline().strip())
         finally:
             worker.kill()
-    assert done == [job for job in every if job not in removed]
-    assert removed <= wanted.keys()
+    assert processed_jobs == [job for job in all_jobs if job not in removed]
+    assert removed <= to_remove.keys()
 
 
 def test_clean_without_export_skips_protected_jobs(link, run):
@@ -316,11 +318,11 @@ def test_failure_age_falls_back_to_its_score(link, run):
     history = observe_history.read(link, [discovery.existing(link, QUEUE)])[QUEUE]
     assert 7100 < history.failed[0].finished < 9000
     for since, jobs in (("3h", 1), ("1h", 0)):
-        found = json.loads(run("find", "mails", "--since", since, "--json").stdout)
-        assert len(found["jobs"]) == jobs
+        report = json.loads(run("find", "mails", "--since", since, "--json").stdout)
+        assert len(report["jobs"]) == jobs
     for age, stays in (("3h", 1), ("1h", 0)):
-        done = run("clean", "mails", "--keep-failed", age, "--no-export", "--yes")
-        assert link.call("EXISTS", QUEUE.key("7")) == stays, done.stderr
+        result = run("clean", "mails", "--keep-failed", age, "--no-export", "--yes")
+        assert link.call("EXISTS", QUEUE.key("7")) == stays, result.stderr
 
 
 def test_a_task_that_finds_nothing_says_where_it_searched(link, run):
@@ -331,13 +333,13 @@ def test_a_task_that_finds_nothing_says_where_it_searched(link, run):
         in run("promote", *ann).stdout
     )
     assert "add --state completed" in run("retry", *ann).stdout
-    said = run("remove", *ann).stdout
-    assert "Only failed jobs were searched" in said
-    assert "Removed 1 job " in run("remove", *ann, *said.rpartition(" add ")[2].split()).stdout
+    output = run("remove", *ann).stdout
+    assert "Only failed jobs were searched" in output
+    assert "Removed 1 job " in run("remove", *ann, *output.rpartition(" add ")[2].split()).stdout
 
 
 def test_removing_waiting_jobs_says_that_prioritized_ones_stay(link, run):
     add(link, "1", "wait", '{"to": "ann"}')
-    words = ("remove", "mails", "--data", "to=ann", "--dry-run", "--state", "waiting")
-    assert "add --state prioritized" in run(*words).stdout
-    assert "not searched" not in run(*words, "--state", "prioritized").stdout
+    args = ("remove", "mails", "--data", "to=ann", "--dry-run", "--state", "waiting")
+    assert "add --state prioritized" in run(*args).stdout
+    assert "not searched" not in run(*args, "--state", "prioritized").stdout

@@ -83,7 +83,7 @@ def draw(seed, package):
 
 def keys_of(link, without=()):
     """Return each key with its content, and whether it expires."""
-    found = {}
+    keys = {}
     for key in set(link.call("KEYS", "*")) - set(without):
         kind = link.call("TYPE", key)
         verb, *rest = READS.get(kind, ("XLEN",))
@@ -93,8 +93,8 @@ def keys_of(link, without=()):
         elif kind == b"list":
             value = [entry for entry in value if not is_wake_up(link, key, entry)]
         if value:
-            found[key] = (set(value) if kind == b"set" else value), link.call("PTTL", key) > 0
-    return found
+            keys[key] = (set(value) if kind == b"set" else value), link.call("PTTL", key) > 0
+    return keys
 
 
 def is_wake_up(link, key, entry):

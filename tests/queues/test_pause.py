@@ -27,14 +27,14 @@ def test_the_queues_that_a_restore_paused_are_resumed_together(link):
     link.call("LPUSH", "bull:flows:paused", 1)
     change_rules.pause(link, Queue("bull", "held"), "the printer is broken")
     for snapshot, db in [*every_snapshot(link)]:
-        link.call_all([one.words for one in readied(snapshot, db, pause=True)])
+        link.call_all([command.words for command in readied(snapshot, db, pause=True)])
 
     assert link.call("HGET", "bull:flows:meta", "paused") == b"1"
     assert link.call("KEYS", "*meta-paused") == ()
     assert link.call("LRANGE", "bull:flows:paused", 0, -1) == (b"2", b"1")
     assert link.call("LRANGE", "bull:mails:wait", 0, -1) == (b"2",)
-    done = json.loads(queues(link, "resume", "--restored", "--json").stdout)
-    assert sorted(one["name"] for one in done["queues"]) == ["flows", "mails"]
+    report = json.loads(queues(link, "resume", "--restored", "--json").stdout)
+    assert sorted(queue["name"] for queue in report["queues"]) == ["flows", "mails"]
     assert link.call("LRANGE", "bull:flows:wait", 0, -1) == (b"2", b"1")
     assert link.call("HGET", "bull:held:meta", "paused") == b"1"
     assert queues(link, "resume").returncode == 2

@@ -26,12 +26,12 @@ def link(server: Server) -> Link:
     return Link(Address(LOOPBACK, server.port))
 
 
-def found(link: Link, *, sample: int = 500, seconds: float = 60) -> dict[str, dict[str, int]]:
+def found(conn: Link, *, sample: int = 500, seconds: float = 60) -> dict[str, dict[str, int]]:
     """Find the queues, and give their jobs by state, without the states that have none."""
-    looked_at = search_queues(link, sample=sample, seconds=seconds)
+    result = search_queues(conn, sample=sample, seconds=seconds)
     return {
-        str(one.queue): {state: count for state, count in one.counts.items() if count}
-        for one in looked_at.queues
+        str(snapshot.queue): {state: count for state, count in snapshot.counts.items() if count}
+        for snapshot in result.queues
     }
 
 
@@ -78,7 +78,7 @@ def test_same_name_in_two_databases_is_two_queues(server):
         facts = RedisTarget(Address(LOOPBACK, server.port), metrics_url=None).observe()
         assert connection.call("LLEN", "bull:mails:wait") == 1, "the connection is back"
     assert not isinstance(facts.queues, Unseen)
-    assert {str(one.queue): one.counts["waiting"] for one in facts.queues} == {
+    assert {str(snapshot.queue): snapshot.counts["waiting"] for snapshot in facts.queues} == {
         "bull:mails": 1,
         "bull:mails (database 2)": 3,
     }

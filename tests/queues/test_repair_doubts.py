@@ -105,11 +105,11 @@ def test_failing_a_parent_reports_the_grandparent_that_is_stuck_now(link, tmp_pa
     add(link, "mid", "waiting-children", parentKey="bull:reports:top")
     link.call("SADD", "bull:reports:top:dependencies", "bull:q:mid")
     link.call("SADD", "bull:q:mid:dependencies", "bull:q:gone")
-    words = ("--stuck-parents", "fail", "--yes", "--json", "--export")
-    done = queues(link, "repair", "q", *words, tmp_path / "first")
-    (stuck,) = json.loads(done.stdout)["stuck"]
-    assert (done.returncode, stuck["queue"], stuck["examples"]) == (1, "reports", ["top"])
-    assert queues(link, "repair", "reports", *words, tmp_path / "second").returncode == 0
+    args = ("--stuck-parents", "fail", "--yes", "--json", "--export")
+    result = queues(link, "repair", "q", *args, tmp_path / "first")
+    (stuck,) = json.loads(result.stdout)["stuck"]
+    assert (result.returncode, stuck["queue"], stuck["examples"]) == (1, "reports", ["top"])
+    assert queues(link, "repair", "reports", *args, tmp_path / "second").returncode == 0
 
 
 @pytest.mark.slow
@@ -135,5 +135,5 @@ def test_names_legacy_duplicate_by_key_and_promises_no_lost_next_job(link):
     problem = check.check(link, QUICK).problems[0]
     assert f"digest (0 5 * * *) with legacy key `{legacy}`" in problem.examples
     link.call("ZREM", "bull:q:delayed", f"repeat:{legacy}:{due}")
-    statuses = {one.id: one.status for one in detail.look(link, QUEUE).schedulers}
+    statuses = {scheduler.id: scheduler.status for scheduler in detail.look(link, QUEUE).schedulers}
     assert statuses == {"digest": "scheduled", legacy: "dead"}

@@ -155,9 +155,9 @@ def test_advised_repair_of_queue_named_yes_still_prompts_and_is_scoped(link):
         add(link, 1, base=f"bull:{name}")
         link.call("RPUSH", f"bull:{name}:7:logs", "line")
     (problem,) = json.loads(queues(link, "check", "bull:--yes", "--json").stdout)["problems"]
-    _program, *words = shlex.split(problem["cures"][0]["command"])
-    assert "usage.not_agreed" in sturdis(*words).stderr
-    assert sturdis(*words, "--yes", "--no-export").returncode == 0
+    _program, *args = shlex.split(problem["cures"][0]["command"])
+    assert "usage.not_agreed" in sturdis(*args).stderr
+    assert sturdis(*args, "--yes", "--no-export").returncode == 0
     assert link.call("KEYS", "*:logs") == (b"bull:other:7:logs",)
 
 
@@ -170,8 +170,8 @@ def test_advice_on_a_job_names_its_database(link):
     link.call("SELECT", 0)
     problems = json.loads(queues(link, "check", "--json").stdout)["problems"]
     (stray,) = (problem for problem in problems if problem["kind"] == "scheduler.stray_job")
-    _program, *words = shlex.split(stray["cures"][0]["command"])
-    assert sturdis(*words, "--yes", "--no-export").returncode == 0
+    _program, *args = shlex.split(stray["cures"][0]["command"])
+    assert sturdis(*args, "--yes", "--no-export").returncode == 0
     assert link.call("EXISTS", f"bull:q:{job}") == 1
 
 

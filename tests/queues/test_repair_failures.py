@@ -73,12 +73,12 @@ def outline(link):
 
 def each_failure(link, fault):
     """Yield a link that fails at the first command of a script, then at the second, and so on."""
-    for at in count(1):
+    for command_number in count(1):
         link.call("DEL", "reached")
-        with FailingLink(link.address.port, fault, at) as failing:
+        with FailingLink(link.address.port, fault, command_number) as failing:
             yield failing
         if not link.call("DEL", "reached"):
-            assert at > 5
+            assert command_number > 5
             return
 
 
@@ -103,12 +103,12 @@ def test_fix_and_undo_are_atomic(link, tmp_path, scene, fault):
     def require_undone(file):
         if file.exists():
             undo(link, file)
-        assert {key: one for key, one in contents(link).items() if key != b"reached"} == before
+        assert {key: value for key, value in contents(link).items() if key != b"reached"} == before
 
     with check.checking(link, QUICK) as checked:
         plan = repair_plan.plan(checked.report.problems, choices)
-        with Export(whole := tmp_path / "whole", db=0, reason="repair") as export:
-            assert [one.fixed for one in repair(checked, plan, export)] == [1]
+        with Export(complete_export := tmp_path / "whole", db=0, reason="repair") as export:
+            assert [outcome.fixed for outcome in repair(checked, plan, export)] == [1]
         outlines.append(outline(link))
         reset_repaired = snapshot(link)
         for number, failing in enumerate(each_failure(link, fault)):
@@ -124,6 +124,6 @@ def test_fix_and_undo_are_atomic(link, tmp_path, scene, fault):
     for failing in each_failure(link, fault) if scene != "drop" else ():  # that is a restore
         reset_repaired()
         with contextlib.suppress(TargetError):
-            undo(failing, whole)
+            undo(failing, complete_export)
         require_whole()
-        require_undone(whole)
+        require_undone(complete_export)

@@ -142,11 +142,11 @@ def test_reports_bad_lines_before_writing(link, tmp_path):
     (tmp_path / "jobs").write_text("\r\n".join([json.dumps(good), "", *bad.values(), ""]))
     causes = restore.read(tmp_path / "jobs").causes
     assert [*causes] == [*range(3, 3 + len(bad))]
-    for wanted, cause in zip(bad, causes.values(), strict=True):
-        assert wanted in cause
-    refused = queues(link, "restore", tmp_path / "jobs", "--yes")
-    assert (refused.returncode, link.call("DBSIZE")) == (2, 0)
-    assert "line 7: `place` is not a number" in refused.stderr
+    for expected, cause in zip(bad, causes.values(), strict=True):
+        assert expected in cause
+    result = queues(link, "restore", tmp_path / "jobs", "--yes")
+    assert (result.returncode, link.call("DBSIZE")) == (2, 0)
+    assert "line 7: `place` is not a number" in result.stderr
 
 
 @pytest.mark.slow
@@ -189,6 +189,6 @@ def test_second_restore_adds_no_parent_without_its_child(link, tmp_path):
 @pytest.mark.parametrize("option", ["--where", "--name", "--reason"])
 def test_a_repeated_filter_is_refused_instead_of_widening_a_removal(link, option):
     add(link, 1)
-    refused = queues(link, "remove", "mails", option, "true", option, "x", "--yes")
-    assert (refused.returncode, waiting(link)) == (2, [1])
-    assert "given 2 times" in refused.stderr
+    result = queues(link, "remove", "mails", option, "true", option, "x", "--yes")
+    assert (result.returncode, waiting(link)) == (2, [1])
+    assert "given 2 times" in result.stderr

@@ -22,9 +22,9 @@ def server(tmp_path):
 
 
 def search(server: Server, user: str | None = None, **options):
-    with Link(Address(LOOPBACK, server.port, username=user)) as link:
-        found = search_queues(link, **options)
-    return sorted(str(one.queue) for one in found.queues), found.coverage
+    with Link(Address(LOOPBACK, server.port, username=user)) as conn:
+        result = search_queues(conn, **options)
+    return sorted(str(snapshot.queue) for snapshot in result.queues), result.coverage
 
 
 @pytest.mark.slow
@@ -32,13 +32,15 @@ def test_small_queues_beside_a_cache_are_found_in_every_database(server):
     add_cache(server)
     for db in (0, 3, 15):
         add_queue(server, "mails", db)
-    told = []
-    names, coverage = search(server, progress=told.append)
+    updates = []
+    names, coverage = search(server, progress=updates.append)
     assert names == ["bull:mails", "bull:mails (database 15)", "bull:mails (database 3)"]
     assert coverage.is_complete
     assert str(coverage) == "all 100,009 keys in 3 databases were searched"
-    assert not told[0].is_complete
-    assert [one.keys_searched for one in told] == sorted(one.keys_searched for one in told)
+    assert not updates[0].is_complete
+    assert [update.keys_searched for update in updates] == sorted(
+        update.keys_searched for update in updates
+    )
 
 
 @pytest.mark.slow
@@ -78,7 +80,7 @@ def test_inaccessible_database_is_a_gap(server, right, gap):
     names, coverage = search(server, "app")
     assert names == ["bull:near"]
     assert gap in str(coverage)
-    assert not coverage.values()["complete"]
+    assert not coverage.to_dict()["complete"]
 
 
 def test_names_unread_at_timeout_are_a_gap(server):

@@ -35,20 +35,20 @@ def url(server: Server, user: str = "", db: int = 0) -> str:
 
 
 def listed(*arguments: str) -> dict[str, dict[str, Any]]:
-    done = sturdis("queues", *arguments, "--json")
-    assert done.returncode == 0, done.stdout + done.stderr
-    return {one["queue"]: one for one in json.loads(done.stdout)["queues"]}
+    result = sturdis("queues", *arguments, "--json")
+    assert result.returncode == 0, result.stdout + result.stderr
+    return {row["queue"]: row for row in json.loads(result.stdout)["queues"]}
 
 
 def test_table_lists_exactly_the_queues_of_every_release(server):
-    found = listed(url(server))
-    assert found.keys() == COUNTS.keys()
+    report = listed(url(server))
+    assert report.keys() == COUNTS.keys()
     for name, counts in COUNTS.items():
         waiting = sum(counts.get(state, 0) for state in ("waiting", "paused", "prioritized"))
-        due = found[name]["waiting"] - waiting
-        assert found[name]["delayed"] == counts.get("delayed", 0) - due, name
-        assert found[name]["failed"] == counts.get("failed", 0)
-        assert found[name]["paused"] == name.endswith("paused")
+        due = report[name]["waiting"] - waiting
+        assert report[name]["delayed"] == counts.get("delayed", 0) - due, name
+        assert report[name]["failed"] == counts.get("failed", 0)
+        assert report[name]["paused"] == name.endswith("paused")
 
 
 def test_restricted_user_sees_what_is_unknown(server):
@@ -56,13 +56,13 @@ def test_restricted_user_sees_what_is_unknown(server):
     server.call("ACL", "SETUSER", "some", "on", ">x", readable, "+@read", "+@connection", "+eval")
     server.call("ACL", "SETUSER", "plain", "on", ">x", readable, "+@read", "+ping", "+select")
     for user in ("some", "plain"):
-        answer = sturdis("queues", url(server, f"{user}:x@"), "--json")
-        assert answer.returncode == 0, answer.stdout
-        found = json.loads(answer.stdout)
-        assert [one["queue"] for one in found["queues"]] == ["bullmq6-waiting"], user
-        assert found["queues"][0]["waiting"] == 1
-        assert found["unreadable"] >= len(COUNTS) - 1
-    assert found["queues"][0]["workers"] is None
+        result = sturdis("queues", url(server, f"{user}:x@"), "--json")
+        assert result.returncode == 0, result.stdout
+        report = json.loads(result.stdout)
+        assert [row["queue"] for row in report["queues"]] == ["bullmq6-waiting"], user
+        assert report["queues"][0]["waiting"] == 1
+        assert report["unreadable"] >= len(COUNTS) - 1
+    assert report["queues"][0]["workers"] is None
     server.call("ACL", "SETUSER", "blind", "on", ">x", "+ping")
     assert error_code(sturdis("queues", url(server, "blind:x@"))) == "target.not_allowed"
 
@@ -123,16 +123,16 @@ def test_one_queue_is_shown_with_the_reasons_of_its_failures(server, prefix, nam
     address = url(server, db=3)
     asyncio.run(work(address, prefix))
     queues = json.loads(sturdis("queues", address, "--json").stdout)["queues"]
-    assert ("seen", prefix) in {(one["queue"], one["prefix"]) for one in queues}
-    done = sturdis("queues", "show", name, "--target", address, "--json")
-    found = json.loads(done.stdout)
-    assert {state: jobs for state, jobs in found["jobs"].items() if jobs} == {
+    assert ("seen", prefix) in {(row["queue"], row["prefix"]) for row in queues}
+    result = sturdis("queues", "show", name, "--target", address, "--json")
+    report = json.loads(result.stdout)
+    assert {state: jobs for state, jobs in report["jobs"].items() if jobs} == {
         "completed": 2, "failed": 4,
     }  # fmt: skip
-    assert [(group["jobs"], group["reason"]) for group in found["failures"]] == [
+    assert [(group["jobs"], group["reason"]) for group in report["failures"]] == [
         (4, "no route to 10.0.0.5")
     ]
-    assert len(found["slowest"]) == 2
+    assert len(report["slowest"]) == 2
     text = sturdis("queues", "show", name, "--target", address).stdout
     assert "no route to 10.0.0.5" in text
     assert "No workers connected" in text
@@ -146,8 +146,8 @@ def test_all_queues_of_a_cluster_node_are_in_the_table(program, tmp_path):
     """A script may read keys of one slot alone there."""
     with (
         clustered(tmp_path, program, masters=1) as (server,),
-        Link(address.parse(url(server))) as link,
+        Link(address.parse(url(server))) as conn,
     ):
         for name in ("orders", "reports", "mails"):
-            link.call("HSET", f"{{{name}}}:{name}:meta", "opts.maxLenEvents", 10_000)
+            conn.call("HSET", f"{{{name}}}:{name}:meta", "opts.maxLenEvents", 10_000)
         assert listed(url(server)).keys() == {"orders", "reports", "mails"}

@@ -13,17 +13,17 @@ pytestmark = pytest.mark.pure
 MAILS = Queue("bull", "mails")
 
 
-def figures(queue: Queue = MAILS, **given) -> QueueFigures:
-    counts = {"waiting": given.pop("waiting", 0), "active": given.pop("active", 0)}
-    known = {
+def figures(queue: Queue = MAILS, **overrides) -> QueueFigures:
+    counts = {"waiting": overrides.pop("waiting", 0), "active": overrides.pop("active", 0)}
+    defaults = {
         "is_paused": False, "events": 0, "due": 0, "added_ms": 0, "failed": 0, "completed": 0,
         "counter": 0,
     }  # fmt: skip
-    return QueueFigures(queue, **{**known, **given}, counts=counts)
+    return QueueFigures(queue, **{**defaults, **overrides}, counts=counts)
 
 
-def sight(*found: QueueFigures, at: float = 0, workers=None) -> Sight:
-    return Sight(at, 1_000_000, {one.queue: one for one in found}, workers)
+def sight(*queue_stats: QueueFigures, at: float = 0, workers=None) -> Sight:
+    return Sight(at, 1_000_000, {stats.queue: stats for stats in queue_stats}, workers)
 
 
 def test_rates_come_from_two_samples():
@@ -52,8 +52,8 @@ def test_queues_with_problems_come_first():
         "ill": lambda queue: figures(queue, failed=3),
         "alone": lambda queue: figures(queue, waiting=1),
     }
-    found = [make(Queue("bull", name)) for name, make in names.items()]
-    rows = table.rows(sight(*found, workers={}))
+    queue_stats = [make(Queue("bull", name)) for name, make in names.items()]
+    rows = table.rows(sight(*queue_stats, workers={}))
     assert [(row.queue.name, row.state) for row in rows] == [
         ("alone", "no workers"), ("ill", "failing"), ("held", "paused"), ("late", "behind"),
         ("idle", ""),
@@ -75,6 +75,10 @@ def test_failures_that_differ_in_numbers_have_one_cause():
         "8": (b"connect 10.0.0.12:80\nless", b"800000"),
         "7": (None, None),
     }
-    several, one = detail.failures(jobs, 1_000_000)
-    assert (several.jobs, several.newest, several.seconds) == (2, "9", 100.0)
-    assert one.jobs == 1
+    grouped_failure, single_failure = detail.failures(jobs, 1_000_000)
+    assert (grouped_failure.jobs, grouped_failure.newest, grouped_failure.seconds) == (
+        2,
+        "9",
+        100.0,
+    )
+    assert single_failure.jobs == 1

@@ -31,10 +31,10 @@ def url(server: Server) -> str:
     return f"redis://{LOOPBACK}:{server.port}"
 
 
-def told(*words: str, status: int = 0) -> dict:
-    answer = sturdis(*words, "--json")
-    assert answer.returncode == status, answer.stdout + answer.stderr
-    return json.loads(answer.stdout)
+def told(*args: str, status: int = 0) -> dict:
+    result = sturdis(*args, "--json")
+    assert result.returncode == status, result.stdout + result.stderr
+    return json.loads(result.stdout)
 
 
 def add_finished(server: Server, name: str, state: str, job: int) -> None:
@@ -72,42 +72,42 @@ def cluster(nodes):
 @pytest.mark.slow
 @pytest.mark.parametrize("node", [0, 2], ids=["master", "replica"])
 def test_reading_tasks_cover_all_masters(cluster, node):
-    at = url(cluster[node])
+    target_url = url(cluster[node])
     with Link(Address(LOOPBACK, cluster[1].port)) as worker:
         worker.call("CLIENT", "SETNAME", "bull:{a}")
-        table = told("queues", at)
-        assert len(told("queues", "show", "{a}", at)["workers"]) == 1
+        table = told("queues", target_url)
+        assert len(told("queues", "show", "{a}", target_url)["workers"]) == 1
     rows = {row["queue"]: (row["waiting"], row["workers"]) for row in table["queues"]}
     assert rows == {"{a}": (1, 1), "{b}": (1, 0)}
     assert (table["coverage"]["complete"], table["coverage"]["nodes"]) == (True, 2)
-    memory = told("queues", "memory", at)
+    memory = told("queues", "memory", target_url)
     assert {share["queue"] for share in memory["shares"]} == {"bull:{a}", "bull:{b}", None}
     assert memory["maxmemory"] == 2 * 64 << 20
-    assert len(told("queues", "find", "{a}", at)["jobs"]) == 3
+    assert len(told("queues", "find", "{a}", target_url)["jobs"]) == 3
 
 
 @pytest.mark.slow
 def test_changing_tasks_reach_the_master_of_each_queue(cluster, tmp_path):
-    at, other, saved = url(cluster[2]), cluster[1], str(tmp_path / "saved.jsonl")
-    assert told("queues", "clean", at, "--yes", "--export", saved)["jobs"] == 2
+    target_url, other, saved = url(cluster[2]), cluster[1], str(tmp_path / "saved.jsonl")
+    assert told("queues", "clean", target_url, "--yes", "--export", saved)["jobs"] == 2
     assert other.call("EXISTS", "bull:{a}:2") == 0
-    assert told("queues", "restore", saved, at, "--yes")["jobs"] == 2
+    assert told("queues", "restore", saved, target_url, "--yes")["jobs"] == 2
     assert other.call("ZSCORE", "bull:{a}:completed", 2) == b"9"
-    assert told("queues", "pause", "{a}", at)["changed"]
-    assert told("queues", "resume", "{a}", at)["changed"]
-    assert told("queues", "retry", "{a}", at, "--yes")["jobs"] == 1
+    assert told("queues", "pause", "{a}", target_url)["changed"]
+    assert told("queues", "resume", "{a}", target_url)["changed"]
+    assert told("queues", "retry", "{a}", target_url, "--yes")["jobs"] == 1
     removing = ("--state", "waiting", "--yes", "--export", str(tmp_path / "removed.jsonl"))
-    assert told("queues", "remove", "{a}", at, *removing)["jobs"] == 2
+    assert told("queues", "remove", "{a}", target_url, *removing)["jobs"] == 2
     assert other.call("LLEN", "bull:{a}:wait") == 0
 
 
 @pytest.mark.slow
 def test_probe_and_advise_cover_all_masters(cluster):
-    at = url(cluster[0])
-    probed = told("probe", at, *NAMES, "a", "--seconds", "1s", status=1)["queues"]
-    assert [one["state"] for one in probed] == ["stuck", "stuck", "unknown"]
+    target_url = url(cluster[0])
+    probed = told("probe", target_url, *NAMES, "a", "--seconds", "1s", status=1)["queues"]
+    assert [row["state"] for row in probed] == ["stuck", "stuck", "unknown"]
     assert probed[2]["why"] == "queue not found. Did you mean {a}?"
-    advice = told("advise", at, "--seconds", "1")
+    advice = told("advise", target_url, "--seconds", "1")
     assert (advice["load"]["queues"], advice["load"]["waiting"]) == (2, 2)
     assert (advice["complete"], advice["coverage"]["nodes_searched"]) == (True, 2)
 
@@ -123,15 +123,15 @@ def test_reports_partial_result_when_nodes_cannot_be_listed(cluster):
 
 def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
     target, source = cluster[:2]
-    slot, ids = slot_of("{a}"), [text(one.call("CLUSTER", "MYID")) for one in cluster[:2]]
+    slot, ids = slot_of("{a}"), [text(node.call("CLUSTER", "MYID")) for node in cluster[:2]]
     target.call("CLUSTER", "SETSLOT", slot, "IMPORTING", ids[1])
     source.call("CLUSTER", "SETSLOT", slot, "MIGRATING", ids[0])
     try:
         assert source.call("MIGRATE", LOOPBACK, target.port, "bull:{a}:wait", 0, 60_000) == b"OK"
         table = told("queues", url(source))
         assert {row["queue"]: row["waiting"] for row in table["queues"]} == {"{a}": 1, "{b}": 1}
-        refused = sturdis("queues", "retry", "{a}", url(source), "--yes")
-        assert "TRYAGAIN" in refused.stderr
+        result = sturdis("queues", "retry", "{a}", url(source), "--yes")
+        assert "TRYAGAIN" in result.stderr
         assert source.call("ZCARD", "bull:{a}:failed") == 1
     finally:
         target.call("FLUSHALL")
@@ -143,24 +143,24 @@ def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
 def test_a_dead_master_makes_every_result_partial(tmp_path):
     with clustered(tmp_path, binaries.find_embedded()) as servers:
         fill(servers)
-        at, dead = url(servers[0]), f"{LOOPBACK}:{servers[1].port}"
+        target_url, dead = url(servers[0]), f"{LOOPBACK}:{servers[1].port}"
         servers[0].call("CONFIG", "SET", "cluster-require-full-coverage", "no")
         servers[0].call("CONFIG", "SET", "cluster-node-timeout", 600_000)  # or it stops serving
         servers[1].kill()
-        for words in (
+        for args in (
             ("queues", "memory"),
             ("queues", "list"),
             ("advise", "--seconds", "1"),
             ("queues", "clean", "--yes", "--no-export"),
             ("probe", "{a}", "--strict"),
         ):
-            answer = sturdis(*words, at)
-            assert (answer.returncode, dead in answer.stdout) == (3, True), answer
+            result = sturdis(*args, target_url)
+            assert (result.returncode, dead in result.stdout) == (3, True), result
         assert servers[0].call("ZCARD", "bull:{b}:completed") == 0
-        assert told("queues", "clean", "{b}", at, "--dry-run")["coverage"]["complete"]
-        assert error_code(sturdis("queues", "show", "{a}", at)) == "target.unreachable"
+        assert told("queues", "clean", "{b}", target_url, "--dry-run")["coverage"]["complete"]
+        assert error_code(sturdis("queues", "show", "{a}", target_url)) == "target.unreachable"
         servers[0].call("FLUSHALL")
-        assert "but the search was incomplete" in sturdis("queues", at).stdout
+        assert "but the search was incomplete" in sturdis("queues", target_url).stdout
 
 
 class FarProxy(TcpProxy):
@@ -180,8 +180,8 @@ def test_clean_finds_all_queues_beside_a_cache_in_few_round_trips(tmp_path):
         for name in ("a", "b", "c"):
             add_queue(server, name)
             add_finished(server, name, "completed", 2)
-        with Link(Address(LOOPBACK, proxy.port)) as link:
-            plan = clean.plan(link, (), clean.Retention(0))
+        with Link(Address(LOOPBACK, proxy.port)) as conn:
+            plan = clean.plan(conn, (), clean.Retention(0))
     assert {part.queue.name for part in plan.parts} == {"a", "b", "c"}
     assert plan.coverage.keys_searched == 200_015
     assert proxy.requests < 70
@@ -192,9 +192,9 @@ def test_replica_is_reported_and_not_changed(tmp_path):
     with replicated(tmp_path) as (master, replica):
         add_queue(master, "mails")
         wait_until(lambda: replica.call("LLEN", "bull:mails:wait") == 1, "the job")
-        answer = sturdis("queues", url(replica), "--json")
-        assert "is a replica" in answer.stderr
-        (row,) = json.loads(answer.stdout)["queues"]
+        result = sturdis("queues", url(replica), "--json")
+        assert "is a replica" in result.stderr
+        (row,) = json.loads(result.stdout)["queues"]
         assert (row["waiting"], row["workers"]) == (1, None)
         assert error_code(sturdis("queues", "pause", "mails", url(replica))) == "target.replica"
         master.kill()

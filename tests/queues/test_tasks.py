@@ -36,16 +36,16 @@ def url(server: Server) -> str:
 
 
 def run(folder: Path, *arguments: str) -> dict[str, Any]:
-    done = sturdis("queues", *arguments, "--json", cwd=folder)
-    assert done.returncode == 0, done.stdout + done.stderr
-    found: dict[str, Any] = json.loads(done.stdout)
-    return found
+    result = sturdis("queues", *arguments, "--json", cwd=folder)
+    assert result.returncode == 0, result.stdout + result.stderr
+    report: dict[str, Any] = json.loads(result.stdout)
+    return report
 
 
 def refusal(folder: Path, *arguments: str) -> str:
     """Return the code of the error that a task ends with, behind its plan."""
-    answer = json.loads(sturdis("queues", *arguments, "--json", cwd=folder).stdout)
-    return str(answer["error"]["code"])
+    result = json.loads(sturdis("queues", *arguments, "--json", cwd=folder).stdout)
+    return str(result["error"]["code"])
 
 
 def saved(file: str | Path, folder: Path) -> list[dict[str, Any]]:
@@ -73,11 +73,11 @@ def all_there(server: Server, jobs: Iterable[bytes]) -> bool:
 
 
 async def add(server: Server, queue: str, jobs: int = 1) -> None:
-    one = Queue(queue, {"connection": url(server)})
+    client = Queue(queue, {"connection": url(server)})
     try:
-        await one.addBulk([{"name": "mail", "data": {}} for _ in range(jobs)])
+        await client.addBulk([{"name": "mail", "data": {}} for _ in range(jobs)])
     finally:
-        await one.close()
+        await client.close()
 
 
 @pytest.mark.slow
@@ -131,8 +131,8 @@ def test_concurrent_cleans_remove_all_and_save_each_job_once(server, tmp_path):
         ("queues", "clean", "--yes", "--export", name, "--target", url(server)) for name in "ab"
     ]
     with ThreadPoolExecutor() as both:
-        ended = [*both.map(lambda command: sturdis(*command, cwd=tmp_path), commands)]
-    assert [one.returncode for one in ended] == [0, 0], ended
+        results = [*both.map(lambda command: sturdis(*command, cwd=tmp_path), commands)]
+    assert [result.returncode for result in results] == [0, 0], results
     assert server.call("ZCARD", "bull:mails:completed") == 0
     files = [tmp_path / name for name in "ab" if (tmp_path / name).exists()]
     assert sum(restore.read(file).jobs.total() for file in files) == 3000
@@ -174,12 +174,12 @@ def test_nothing_is_deleted_that_cannot_be_saved(server, tmp_path):
 def test_jobs_are_found_by_their_data_and_retried_or_removed(server, tmp_path):
     finish(server, "mails", 100, state="failed")
     where = ("--where", 'data.of == 4 && failedReason.contains("no 0")')
-    found = run(tmp_path, "find", "mails", *where, "--target", url(server))
+    report = run(tmp_path, "find", "mails", *where, "--target", url(server))
     ids = [str(job) for job in range(4, 100, 10)]
-    assert sorted(job["id"] for job in found["jobs"]) == sorted(ids)
-    assert found["searched"] == 100
-    asked = refusal(tmp_path, "retry", "mails", *where, "--target", url(server))
-    assert asked == "usage.not_agreed"
+    assert sorted(job["id"] for job in report["jobs"]) == sorted(ids)
+    assert report["searched"] == 100
+    code = refusal(tmp_path, "retry", "mails", *where, "--target", url(server))
+    assert code == "usage.not_agreed"
     assert server.call("LLEN", "bull:mails:wait") == 0
     retried = run(tmp_path, "retry", "mails", *where, "--yes", "--target", url(server))
     assert retried["jobs"] == server.call("LLEN", "bull:mails:wait") == 10
@@ -208,8 +208,8 @@ def test_jobs_are_restored_to_their_database(server, tmp_path):
     assert cleaned["jobs"] == 22
     run(tmp_path, "restore", cleaned["export"], "--yes", "--target", url(server))
     for db, jobs in ((0, 10), (2, 12)):
-        with Link(Address(LOOPBACK, server.port, db=db)) as link:
-            assert link.call("ZCARD", "bull:mails:completed") == jobs
+        with Link(Address(LOOPBACK, server.port, db=db)) as conn:
+            assert conn.call("ZCARD", "bull:mails:completed") == jobs
 
 
 def test_large_jobs_after_small_ones_are_read_in_batches(server):
@@ -220,37 +220,37 @@ def test_large_jobs_after_small_ones_are_read_in_batches(server):
         server.call("HSET", f"bull:mails:{job}", "timestamp", 1, "data", large, "progress", "7")
     server.call("SET", "bull:mails:counter", "no job")
     ids = [str(job).encode() for job in range(30)]
-    with Link(Address(LOOPBACK, server.port)) as link:
+    with Link(Address(LOOPBACK, server.port)) as conn:
         for names, at_once in (((), 2), ((b"data",), 2), ((b"progress", b"timestamp"), 30)):
-            read = [*read_fields(link, named("mails"), [b"counter", *ids], names)]
-            assert [job.id for some in read for job in some] == ids
+            read = [*read_fields(conn, named("mails"), [b"counter", *ids], names)]
+            assert [job.id for batch in read for job in batch] == ids
             assert len(read[-1]) == at_once, names
 
 
 @pytest.mark.slow
 def test_concurrent_retries_run_each_job_once(server, tmp_path):
-    done: Counter[str] = Counter()
+    run_counts: Counter[str] = Counter()
 
     async def work() -> None:
         all_done = asyncio.Event()
 
         async def process(job: Any, _token: str) -> None:
-            done[job.id] += 1
-            if len(done) == 2000:
+            run_counts[job.id] += 1
+            if len(run_counts) == 2000:
                 all_done.set()
 
         options = {"connection": url(server), "concurrency": 10}
         worker = Worker("mails", process, options)
         command = ("queues", "retry", "mails", "--yes", "--target", url(server))
         retries = (asyncio.to_thread(sturdis, *command, cwd=tmp_path) for _ in range(2))
-        ended = await asyncio.gather(*retries)
-        assert [one.returncode for one in ended] == [0, 0], ended
+        results = await asyncio.gather(*retries)
+        assert [result.returncode for result in results] == [0, 0], results
         await all_done.wait()
         await worker.close()
 
     finish(server, "mails", 2000, state="failed")
     asyncio.run(work())
-    assert set(done.values()) == {1}
+    assert set(run_counts.values()) == {1}
     assert server.call("ZCARD", "bull:mails:completed") == 2000
     assert server.call("ZCARD", "bull:mails:failed") == 0
 
@@ -285,8 +285,8 @@ def test_reports_memory_by_queue_state_and_prefix(server, tmp_path):
     finish(server, "mails", 300, size=5000)
     for key in range(50):
         server.call("SET", f"cache:{key}", "x" * 10_000)
-    found = run(tmp_path, "memory", "--target", url(server))["shares"]
-    sizes = {share["what"]: share["bytes"] for share in found}
+    shares = run(tmp_path, "memory", "--target", url(server))["shares"]
+    sizes = {share["what"]: share["bytes"] for share in shares}
     assert list(sizes)[:2] == ["completed jobs in bull:mails", "other keys cache:*"]
     assert 1_500_000 < sizes["completed jobs in bull:mails"] < 2_500_000
     assert 500_000 < sizes["other keys cache:*"] < 700_000
@@ -296,8 +296,8 @@ def test_reports_memory_by_queue_state_and_prefix(server, tmp_path):
 @pytest.mark.parametrize("option", ["--where", "--reason", "--name"])
 @pytest.mark.parametrize("verb", ["retry", "remove", "promote", "find"])
 def test_an_empty_condition_does_not_select_all_jobs(verb, option):
-    answer = sturdis("queues", verb, "mails", option, "", "--target", "redis://127.0.0.1:1")
-    assert (answer.returncode, f"{option}': the value must not be empty" in answer.stderr) == (
+    result = sturdis("queues", verb, "mails", option, "", "--target", "redis://127.0.0.1:1")
+    assert (result.returncode, f"{option}': the value must not be empty" in result.stderr) == (
         2,
         True,
     )

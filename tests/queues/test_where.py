@@ -59,9 +59,9 @@ def test_condition_can_use_job_fields(expression, holds):
     ],
 )
 def test_rejects_invalid_condition_with_a_reason(expression):
-    with pytest.raises(UsageError) as refused:
+    with pytest.raises(UsageError) as exc_info:
         where.condition(expression)(JOB, "failed")
-    assert refused.value.why
+    assert exc_info.value.why
 
 
 JSON = st.recursive(
@@ -124,8 +124,8 @@ print("done")
         resource.setrlimit(resource.RLIMIT_CPU, (60, 60))
         resource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 << 30))
 
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", script, *HOSTILE],
         capture_output=True, text=True, check=False, preexec_fn=limit,
     )  # fmt: skip
-    assert done.stdout == "done\n", done.stderr
+    assert result.stdout == "done\n", result.stderr

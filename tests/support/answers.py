@@ -44,13 +44,13 @@ def require_nothing_hidden(result: Diagnoses) -> None:
         assert f"[{finding.id}]" in screen, (finding.id, screen)
     for finding in _described(result):
         evidence = finding.seen.removeprefix(f"{finding.place}: ")
-        _require_text(screen, evidence, finding.in_brief().why)
+        _require_text(screen, evidence, finding.summarize().why)
         _require_steps(screen, finding)
-    notes = (*result.notes, *(f"{place}: {fact}" for place, fact in result.facts))
+    notes = (*result.notes, *(f"{location}: {fact}" for location, fact in result.facts))
     places = {"", *map(str, result.queues)}
     for note in notes if len(places) <= folding.QUEUES_SHOWN else ():
-        place, _colon, rest = note.partition(": ")
-        _require_text(screen, rest if place in places else note)
+        location, _colon, rest = note.partition(": ")
+        _require_text(screen, rest if location in places else note)
     _require_text(screen, *(gap.reason for gap in result.unseen))
     assert "--verbose" not in screen
 
@@ -62,9 +62,9 @@ def _described(result: Diagnoses) -> list[Diagnosis]:
 
 
 def _require_text(screen: str, *texts: str) -> None:
-    words = _words(screen)
+    normalized = _words(screen)
     for line in (line for text in texts for line in text.split("\n")):
-        assert _words(line) in words, (line, screen)
+        assert _words(line) in normalized, (line, screen)
 
 
 @lru_cache(maxsize=64)  # each screen is searched for hundreds of texts
@@ -74,7 +74,7 @@ def _words(text: str) -> str:
 
 def _require_steps(screen: str, finding: Diagnosis) -> None:
     lines = {line.strip() for line in screen.split("\n")}
-    for step, is_command in advice_lines(finding.in_brief().do):
+    for step, is_command in advice_lines(finding.summarize().do):
         if is_command:
             assert step.strip() in lines, (step, screen)
         elif _words(step) != _words(RESTORE_FIRST):  # a restore command takes its place
@@ -84,16 +84,16 @@ def _require_steps(screen: str, finding: Diagnosis) -> None:
 def require_true_first_line(result: Diagnoses) -> None:
     first, *_middle, last = screen_of(result).split("\n")
     has_problem = re.search(r": [\d,]+ problems?\b", last) is not None
-    assert has_problem == result.is_wrong_now, last
+    assert has_problem == result.has_active_problem, last
     if first.startswith(GOOD_NEWS):
-        assert result.jobs_now == "ok", first
+        assert result.job_health == "ok", first
     is_all_well = not (result.found or result.concerns or result.unseen or result.doubtful)
     if first in GOOD_NEWS:
         assert is_all_well, first
         assert re.search(r": no (current )?problems found(, \d+ ignored)?\.$", last), last
-    if is_all_well and result.jobs_now == "ok" and not result.accepted:
+    if is_all_well and result.job_health == "ok" and not result.accepted:
         assert first in GOOD_NEWS
-    affected = {finding.queue for finding in result.found if finding.is_wrong_now}
+    affected = {finding.queue for finding in result.found if finding.is_active_problem}
     affected |= {concern.place.removeprefix("bull:") for concern in result.concerns}
     for name in (
         affected - {""}
@@ -106,10 +106,10 @@ def require_true_first_line(result: Diagnoses) -> None:
 def require_no_loss_from_evidence(result: Diagnoses) -> None:
     """Add logs and a backup, and require every finding and step that was there before."""
     logs = _findings_of_logs()
-    chance = random.Random(len(result.found))  # noqa: S311
+    rng = random.Random(len(result.found))  # noqa: S311
     with_more = [with_flush_in_backup(result)] + [
         replace(result, found=merging.merged(of_log, result.found), has_logs=True)
-        for of_log in ([finding for log in logs for finding in log], *chance.sample(logs, 2))
+        for of_log in ([finding for log in logs for finding in log], *rng.sample(logs, 2))
     ]
     for screen in map(screen_of, with_more):
         for finding in _described(result):

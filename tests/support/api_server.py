@@ -39,12 +39,16 @@ def _answer(url: str, held: Sequence[Manifest]) -> Manifest:
         return {"groupVersion": path.split("/", 2)[2], "resources": kinds}
     below = path.partition("/v1/")[2].split("/")
     plural, *name = below[2:] if below[0] == "namespaces" and below[2:] else below
-    found = [one for one in held if _plural(one["kind"]) == plural]
+    matches = [manifest for manifest in held if _plural(manifest["kind"]) == plural]
     if name:
-        return next((one for one in found if [one["metadata"]["name"]] == name), NOT_FOUND)
+        return next(
+            (manifest for manifest in matches if [manifest["metadata"]["name"]] == name), NOT_FOUND
+        )
     pairs = [pair for text in query.get("labelSelector", ()) for pair in text.split(",")]
     labels = dict(pair.split("=") for pair in pairs).items()
-    items = [one for one in found if labels <= one["metadata"].get("labels", {}).items()]
+    items = [
+        manifest for manifest in matches if labels <= manifest["metadata"].get("labels", {}).items()
+    ]
     return {"kind": "List", "metadata": {}, "items": items}
 
 
@@ -54,20 +58,20 @@ def holding(held: Sequence[Manifest], folder: Path) -> Iterator[Path]:
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            answer = _answer(self.path, held)
-            body = json.dumps(answer).encode()
+            response = _answer(self.path, held)
+            body = json.dumps(response).encode()
             if "watch=" in self.path:  # nothing ever changes
                 body = b""
                 threading.Event().wait(
                     int(parse_qs(urlsplit(self.path).query)["timeoutSeconds"][0])
                 )
-            self.send_response(answer.get("code", 200))
+            self.send_response(response.get("code", 200))
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)
 
-        def log_message(self, *_words: object) -> None:
+        def log_message(self, *_args: object) -> None:
             """Suppress request logging."""
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:

@@ -15,9 +15,9 @@ NAMES = st.sampled_from(
 )
 
 
-def command(*words: bytes) -> bytes:
+def command(*args: bytes) -> bytes:
     """Return a command as servers write it."""
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
+    return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in args)
 
 
 MULTI, EXEC = command(b"MULTI"), command(b"EXEC")
@@ -27,7 +27,9 @@ COMMANDS = st.builds(
     st.lists(PAYLOADS, max_size=resp.SHORT_COMMAND + 3),
 )
 ANNOTATIONS = st.sampled_from([b"#TS:1795458415\r\n", b"#\n", b"# " + b"x" * 1020 + b"\n"])
-TRANSACTIONS = st.lists(COMMANDS, max_size=5).map(lambda some: MULTI + b"".join(some) + EXEC)
+TRANSACTIONS = st.lists(COMMANDS, max_size=5).map(
+    lambda commands: MULTI + b"".join(commands) + EXEC
+)
 UNITS = st.lists(st.one_of(COMMANDS, ANNOTATIONS, TRANSACTIONS), max_size=8)
 
 

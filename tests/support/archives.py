@@ -47,10 +47,10 @@ class Archiving:
         self.stored = -1
         merging = Merging(store, at_once=4, kept_seconds=kept_seconds)
         address = Address(LOOPBACK, port)
-        self._archiver = Archiver(address, store, self._tell, merging=merging, **options)
+        self._archiver = Archiver(address, store, self._on_notice, merging=merging, **options)
         self.thread = threading.Thread(target=self._run)
 
-    def _tell(self, notice: Notice) -> None:
+    def _on_notice(self, notice: Notice) -> None:
         if isinstance(notice, Stored):
             self.stored = notice.position.offset
         self.notices.put(notice)
@@ -98,8 +98,8 @@ def archiving(
     What was archived before is known to be of this server, or claimed to be. `others` are
     options of the archiver.
     """
-    whole = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
-    last = whole[-1] if whole else ""
+    complete_chains = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
+    last = complete_chains[-1] if complete_chains else ""
     port = server if isinstance(server, int) else server.port
     others.setdefault("watch", 600)  # tests remove objects, and look before it is repaired
     names = {"known": last * known, "claimed": last * claimed}
@@ -133,15 +133,22 @@ def maintained(url, store, policy):
 
 def end_with_clock_ahead(store: Store) -> int:
     """Store the last segment that an idle archiver writes with its clock two hours ahead."""
-    at, time_ms = (
+    position, time_ms = (
         succession.position_at_end(store, segments.chains(store)),
         clock.now_ms() + 7_200_000,
     )
-    body = wire.select(at.db)
+    body = wire.select(position.db)
     head = SegmentHead(
-        at.number, at.history, at.offset, at.offset, at.db, time_ms, at.previous, len(body)
+        position.number,
+        position.history,
+        position.offset,
+        position.offset,
+        position.db,
+        time_ms,
+        position.previous,
+        len(body),
     )
-    name = f"{at.chain}/{SegmentObject(Place(at.number, at.offset, at.time_ms))}"
+    name = f"{position.chain}/{SegmentObject(Place(position.number, position.offset, position.time_ms))}"
     store.create(name, segments.packed_segment(head, body)[0])
     return time_ms
 
@@ -154,7 +161,7 @@ def wait_until_stored(server: Server) -> int:
         followers = [
             value for name, value in server.info("replication").items() if name.startswith("slave")
         ]
-        return any(int(one.split("offset=")[1].split(",")[0]) >= end for one in followers)
+        return any(int(follower.split("offset=")[1].split(",")[0]) >= end for follower in followers)
 
     wait_until(is_acknowledged, f"offset {end} is stored")
     return end
@@ -180,7 +187,7 @@ def restored(
 
 def counters_of(server: Server) -> dict[bytes, int]:
     """Return the job ID counters, which a restore increases."""
-    with Link(Address(LOOPBACK, server.port)) as link:
-        keys = link.call("KEYS", "*:id")
+    with Link(Address(LOOPBACK, server.port)) as conn:
+        keys = conn.call("KEYS", "*:id")
         assert isinstance(keys, tuple)
-        return {key: int(link.call("GET", key)) for key in keys}  # type: ignore[arg-type]
+        return {key: int(conn.call("GET", key)) for key in keys}  # type: ignore[arg-type]

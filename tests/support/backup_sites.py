@@ -79,17 +79,17 @@ class Site:
         return sum(self.server.call_all([("SELECT", db), *counts])[1:])
 
     def status(self):
-        answer = sturdis("archive", "status", self.url, self.address, "--json")
-        found = json.loads(answer.stdout)
-        assert answer.returncode == bool(found["problems"])
-        return found
+        result = sturdis("archive", "status", self.url, self.address, "--json")
+        report = json.loads(result.stdout)
+        assert result.returncode == bool(report["problems"])
+        return report
 
     def follow_advice(self, text):
         type_line(re.search(r"sturdis restore .*", text)[0] + " --yes")
 
     def accept(self, *options):
-        answer = sturdis("archive", "accept", self.address, *options)
-        assert answer.returncode == 0, answer.stderr
+        result = sturdis("archive", "accept", self.address, *options)
+        assert result.returncode == 0, result.stderr
 
 
 class Stream(Site):
@@ -107,10 +107,10 @@ class Stream(Site):
         wait_until_stored(self.server)
 
     def losses(self):
-        found = shrinkage.listed(
+        losses = shrinkage.listed(
             self.store, segments.chains(self.store), shrinkage.reviewed(self.store)
         )
-        return [({q.queue: q.jobs for q in one.queues}, bool(one.unknown)) for one in found]
+        return [({q.queue: q.jobs for q in loss.queues}, bool(loss.unknown)) for loss in losses]
 
     def prune(self):
         """Prune all but the latest point; return the number of older ones that are left."""
@@ -137,10 +137,13 @@ class Exports(Site):
         return inventory.status(self.store).held
 
     def losses(self):
-        found = self.held()
-        counts = (zip(one.queues, one.counts, strict=True) for one in found)
-        pairs = zip(counts, found, strict=True)
-        return [({q.name: jobs for q, jobs in some}, not one.is_major) for some, one in pairs]
+        losses = self.held()
+        counts = (zip(loss.queues, loss.counts, strict=True) for loss in losses)
+        pairs = zip(counts, losses, strict=True)
+        return [
+            ({q.name: jobs for q, jobs in queue_counts}, not loss.is_major)
+            for queue_counts, loss in pairs
+        ]
 
     def prune(self):
         self.export()
@@ -160,7 +163,9 @@ class Journal(Exports):
 
     def catch_up(self):
         def is_stored():
-            cursors = {one.name: one.before.last_event for one in self.journaled.newest().queues}
+            cursors = {
+                queue.name: queue.before.last_event for queue in self.journaled.newest().queues
+            }
             for block in self.journaled.blocks():
                 cursors[block.name] = max(cursors.get(block.name, ""), block.cursor, key=order)
             for key in self.server.call("KEYS", "bull:*:events"):

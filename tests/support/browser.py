@@ -109,11 +109,11 @@ def draw(url: str, picture: Path | str, folder: Path, *options: str) -> str:
     ]
     for _attempt in range(3):  # Chromium can hang on a busy machine
         with suppress(subprocess.TimeoutExpired):
-            drawn = _run_with_timeout(command)
+            result = _run_with_timeout(command)
             break
     else:
         raise AssertionError(f"Chromium took no screenshot within {SCREENSHOT_SECONDS}s")
-    assert drawn.returncode == 0, drawn.stderr
+    assert result.returncode == 0, result.stderr
     assert Path(picture).read_bytes().startswith(b"\x89PNG")
-    console = (line for line in drawn.stderr.splitlines() if "CONSOLE" in line)
-    return "\n".join((drawn.stdout, *console))
+    console = (line for line in result.stderr.splitlines() if "CONSOLE" in line)
+    return "\n".join((result.stdout, *console))

@@ -56,11 +56,11 @@ class S3Server:
         url = f"http://{self.host}:{self.port}/{path}"
         command = [curl, "-sS", "--fail-with-body", "-X", method, *signed, *unsigned_body]
         wait_until(self._is_healthy, "the S3 server has loaded its buckets' settings")
-        done = subprocess.run(
+        result = subprocess.run(
             [*command, *options, url], capture_output=True, text=True, check=False
         )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
     def _is_healthy(self) -> bool:
         with contextlib.closing(http.client.HTTPConnection(self.host, self.port)) as connection:
@@ -75,9 +75,9 @@ class S3Server:
         ]  # fmt: skip
         environ = {**os.environ, "MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET}
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, env=environ)
-        wait_until(self._answers, "the S3 server listens")
+        wait_until(self._is_listening, "the S3 server listens")
 
-    def _answers(self) -> bool:
+    def _is_listening(self) -> bool:
         assert self.process is not None
         assert self.process.poll() is None, "it ended"
         with contextlib.suppress(OSError), socket.create_connection((self.host, self.port)):

@@ -42,9 +42,9 @@ def claim(size: str = "10Gi", storage_class: str = "longhorn-replicated") -> Man
 
 
 def pod(spec: Spec, *, ready: bool = True, revision: str = "redis-1", **labels: str) -> Manifest:
-    marks = {**metadata.pod_selector(spec), "controller-revision-hash": revision, **labels}
+    all_labels = {**metadata.pod_selector(spec), "controller-revision-hash": revision, **labels}
     return {
-        "metadata": {"name": f"{spec.name}-0", "uid": "uid-of-pod", "labels": marks},
+        "metadata": {"name": f"{spec.name}-0", "uid": "uid-of-pod", "labels": all_labels},
         "spec": _pod_spec(spec),
         "status": {
             "conditions": [{"type": "Ready", "status": "True" if ready else "False"}],
@@ -53,17 +53,19 @@ def pod(spec: Spec, *, ready: bool = True, revision: str = "redis-1", **labels: 
 
 
 def _pod_spec(spec: Spec) -> Manifest:
-    (stateful_set,) = (one for one in rendered(spec) if one["kind"] == "StatefulSet")
-    found: Manifest = copy.deepcopy(stateful_set["spec"]["template"]["spec"])
+    (stateful_set,) = (manifest for manifest in rendered(spec) if manifest["kind"] == "StatefulSet")
+    pod_spec: Manifest = copy.deepcopy(stateful_set["spec"]["template"]["spec"])
     claims = {"claimName": metadata.claim_name(spec)}
     volume = {"name": "data", "persistentVolumeClaim": claims}
-    return found | {"nodeName": "node1", "volumes": [*found.get("volumes", ()), volume]}
+    return pod_spec | {"nodeName": "node1", "volumes": [*pod_spec.get("volumes", ()), volume]}
 
 
-def nothing(spec: Spec, **other: Any) -> Facts:
+def nothing(spec: Spec, **overrides: Any) -> Facts:
     """Return the facts of a cluster where nothing is deployed."""
-    live = {ref_of(one): None for one in rendered(spec) if one["kind"] != NAMESPACE.kind}
-    given: dict[str, Any] = {
+    live = {
+        ref_of(manifest): None for manifest in rendered(spec) if manifest["kind"] != NAMESPACE.kind
+    }
+    defaults: dict[str, Any] = {
         "commands": COMMANDS,
         "namespace": None,
         "live": live,
@@ -73,35 +75,37 @@ def nothing(spec: Spec, **other: Any) -> Facts:
         "storage_class": {"metadata": {"name": spec.storage.storage_class}},
         "secret_keys": None,
     }
-    return Facts(**given | other)
+    return Facts(**defaults | overrides)
 
 
-def running(spec: Spec, *, by: str = "sturdis", operation: str = "Apply", **other: Any) -> Facts:
+def running(
+    spec: Spec, *, by: str = "sturdis", operation: str = "Apply", **overrides: Any
+) -> Facts:
     """Return the facts of a cluster where the deployment is running."""
     live = {
-        ref_of(one): alive(one, by=by, operation=operation)
-        for one in rendered(spec)
-        if one["kind"] != NAMESPACE.kind
+        ref_of(manifest): alive(manifest, by=by, operation=operation)
+        for manifest in rendered(spec)
+        if manifest["kind"] != NAMESPACE.kind
     }
-    for one in live.values():
-        if one["kind"] == "StatefulSet":
-            one["status"] = {"updateRevision": "redis-1", "observedGeneration": 1}
+    for manifest in live.values():
+        if manifest["kind"] == "StatefulSet":
+            manifest["status"] = {"updateRevision": "redis-1", "observedGeneration": 1}
     namespace = alive({"metadata": {"name": spec.namespace}}, by=by, operation=operation)
-    given = {"namespace": namespace, "live": live, "pod": pod(spec), "claim": claim()}
-    return nothing(spec, **given | other)
+    defaults = {"namespace": namespace, "live": live, "pod": pod(spec), "claim": claim()}
+    return nothing(spec, **defaults | overrides)
 
 
 def planned(spec: Spec, facts: Facts, *, adopt: bool = False) -> tuple[Step, ...]:
     """Build an apply plan, using a simulated dry run."""
     intended = plan.intend(spec, rendered(spec), facts, adopt=adopt)
-    tried = []
+    steps = []
     for step in intended:
         if step.action in plan.TRIED and step.manifest is not None:
             live = facts.find(step.ref)
-            tried.append(plan.tried(step, live, _result(step.manifest, live)))
+            steps.append(plan.tried(step, live, _result(step.manifest, live)))
         else:
-            tried.append(step)
-    return plan.complete(spec, facts, tried)
+            steps.append(step)
+    return plan.complete(spec, facts, steps)
 
 
 def _result(manifest: Manifest, live: Manifest | None) -> Manifest:

@@ -18,10 +18,10 @@ def clustered(
     folder: Path, program: str, masters: int = 2, replicas: int = 0
 ) -> Iterator[list[Server]]:
     """Run a cluster, the masters first; replica n follows master n."""
-    with contextlib.ExitStack() as running:
+    with contextlib.ExitStack() as stack:
         buses = [ports.free_port() for _ in range(masters + replicas)]
         servers = [
-            running.enter_context(
+            stack.enter_context(
                 start_server(folder / str(bus), *WELL, *_joined(bus), server=program)
             )
             for bus in buses
@@ -42,8 +42,8 @@ def clustered(
 
 def owner(servers: Sequence[Server], key: str) -> Server:
     """Return the master that serves a key."""
-    node = slots.parse(text(servers[0].call("CLUSTER", "NODES"))).master_of(key)
-    return next(one for one in servers if node and node.address.endswith(f":{one.port}"))
+    node = slots.parse(text(servers[0].call("CLUSTER", "NODES"))).find_master(key)
+    return next(server for server in servers if node and node.address.endswith(f":{server.port}"))
 
 
 def _joined(bus: int) -> Sequence[str]:
@@ -51,8 +51,8 @@ def _joined(bus: int) -> Sequence[str]:
 
 
 def _knows(server: Server, count: int) -> bool:
-    told = str(server.call("CLUSTER", "INFO"))
-    return "cluster_state:ok" in told and f"cluster_known_nodes:{count}\\r" in told
+    info = str(server.call("CLUSTER", "INFO"))
+    return "cluster_state:ok" in info and f"cluster_known_nodes:{count}\\r" in info
 
 
 def _follow(server: Server, count: int) -> bool:

@@ -23,20 +23,20 @@ from tests.support.servers import wait_until
 PATH = "/usr/local/bin:/usr/bin:/bin"
 
 
-def compose_config(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
+def compose_config(folder: Path, *args: str) -> subprocess.CompletedProcess[str]:
     """Run `docker compose config` in a folder, with no variables but those of its .env."""
-    command = [tiers.compose() or "docker-compose", *words, "config", "--format", "json"]
+    command = [tiers.compose() or "docker-compose", *args, "config", "--format", "json"]
     environ = {"HOME": str(folder), "PATH": PATH}
     return subprocess.run(
         command, cwd=folder, env=environ, capture_output=True, text=True, check=False
     )
 
 
-def project(folder: Path, *words: str) -> Any:
+def project(folder: Path, *args: str) -> Any:
     """Return the project as Compose would run it."""
-    done = compose_config(folder, *words)
-    assert (done.returncode, done.stderr) == (0, "")
-    return json.loads(done.stdout.replace("$$", "$"))
+    result = compose_config(folder, *args)
+    assert (result.returncode, result.stderr) == (0, "")
+    return json.loads(result.stdout.replace("$$", "$"))
 
 
 def _unpack(image: images.Image, root: Path) -> None:
@@ -59,17 +59,17 @@ class Engine:
     running: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     def volume(self, name: str) -> Path:
-        (place := self.folder / "volumes" / name).mkdir(parents=True, exist_ok=True)
-        return place
+        (path := self.folder / "volumes" / name).mkdir(parents=True, exist_ok=True)
+        return path
 
     def start(self, model: Any, name: str) -> None:
         with (self.folder / f"{name}.log").open("ab") as log:
             command, environ = self._container(model, name)
             self.running[name] = subprocess.Popen(command, env=environ, stdout=log, stderr=log)
 
-    def run(self, model: Any, name: str, *words: str) -> subprocess.CompletedProcess[str]:
+    def run(self, model: Any, name: str, *args: str) -> subprocess.CompletedProcess[str]:
         """Run a command in another container of a service."""
-        command, environ = self._container(model, name, list(words))
+        command, environ = self._container(model, name, list(args))
         return subprocess.run(
             command, env=environ, capture_output=True, text=True, timeout=300, check=False
         )
@@ -99,7 +99,11 @@ class Engine:
         self, model: Any, name: str, words: list[str] | None = None
     ) -> tuple[list[str], dict[str, str]]:
         service = model["services"][name]
-        (image,) = (one for one in images.of_the_tests() if one.name.endswith(service["image"]))
+        (image,) = (
+            candidate
+            for candidate in images.of_the_tests()
+            if candidate.name.endswith(service["image"])
+        )
         root = self.folder / "images" / image.name.replace("/", "-")
         if not root.exists():
             root.mkdir(parents=True)
@@ -113,8 +117,8 @@ class Engine:
             "--proc", "/proc", "--dev", "/dev", "--tmpfs", "/tmp", *self._mounts(model, service),  # noqa: S108
             "--remount-ro", "/", "--chdir", image.config.folder or "/", *words,
         ]  # fmt: skip
-        given = {key: value for key, value in service.get("environment", {}).items() if value}
-        return command, {"PATH": PATH, **image.config.env, **given}
+        service_env = {key: value for key, value in service.get("environment", {}).items() if value}
+        return command, {"PATH": PATH, **image.config.env, **service_env}
 
     def _mounts(self, model: Any, service: Any) -> Iterator[str]:
         hosts = self.folder / "hosts"
@@ -143,9 +147,9 @@ def engine(folder: Path) -> Iterator[Engine]:
     with subprocess.Popen(hold, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == b"up\n"
-        found = Engine(folder, ["nsenter", f"--net=/proc/{holder.pid}/ns/net"])
+        instance = Engine(folder, ["nsenter", f"--net=/proc/{holder.pid}/ns/net"])
         try:
-            yield found
+            yield instance
         finally:
-            for name in list(found.running):
-                found.kill(name)
+            for name in list(instance.running):
+                instance.kill(name)

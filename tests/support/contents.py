@@ -12,39 +12,39 @@ READS = {b"string": ("GET",), b"list": ("LRANGE", 0, -1), b"zset": ("ZRANGE", 0,
 def contents(server: Server) -> dict[tuple[int, bytes], tuple[object, object]]:
     """Return the value and the expiry of each key, by database and name."""
     keys = {}
-    with Link(Address(LOOPBACK, server.port)) as link:
+    with Link(Address(LOOPBACK, server.port)) as conn:
         for db in DATABASES:
-            link.call("SELECT", db)
-            for key in link.call("KEYS", "*"):
-                keys[db, key] = value_of(link, key), link.call("PEXPIRETIME", key)
+            conn.call("SELECT", db)
+            for key in conn.call("KEYS", "*"):
+                keys[db, key] = value_of(conn, key), conn.call("PEXPIRETIME", key)
     return keys
 
 
-def value_of(link: Link, key: bytes) -> object:
+def value_of(conn: Link, key: bytes) -> object:
     """Return a value, with the expiries of its fields or the state of its consumer groups."""
-    match link.call("TYPE", key):
+    match conn.call("TYPE", key):
         case b"set":
-            return sorted(link.call("SMEMBERS", key))
+            return sorted(conn.call("SMEMBERS", key))
         case b"hash":
             return {
-                name: (value, link.call("HPEXPIRETIME", key, "FIELDS", 1, name))
-                for name, value in fields_of(link.call("HGETALL", key)).items()
+                name: (value, conn.call("HPEXPIRETIME", key, "FIELDS", 1, name))
+                for name, value in fields_of(conn.call("HGETALL", key)).items()
             }
         case b"stream":
-            return _stream(link, key)
+            return _stream(conn, key)
         case kind if kind in READS:
             command, *options = READS[kind]
-            return link.call(command, key, *options)
+            return conn.call(command, key, *options)
         case other:
             return other
 
 
-def _stream(link: Link, key: bytes) -> tuple[object, object]:
+def _stream(conn: Link, key: bytes) -> tuple[object, object]:
     """Return the entries and groups, without pending entries whose message was deleted."""
-    entries, groups = link.call("XRANGE", key, "-", "+"), []
+    entries, groups = conn.call("XRANGE", key, "-", "+"), []
     ids = {entry_id for entry_id, _fields in entries}
-    for group in map(fields_of, link.call("XINFO", "GROUPS", key)):
-        pending = link.call("XPENDING", key, group["name"], "-", "+", 1000)
+    for group in map(fields_of, conn.call("XINFO", "GROUPS", key)):
+        pending = conn.call("XPENDING", key, group["name"], "-", "+", 1000)
         owners = [(entry, owner, count) for entry, owner, _idle, count in pending if entry in ids]
         groups.append((group["name"], group["last-delivered-id"], owners))
     return entries, groups

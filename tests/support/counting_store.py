@@ -28,9 +28,9 @@ class CountingStore:
         return self._store.read(name)
 
     def objects(self, below: str = "") -> list[tuple[str, int]]:
-        found = self._store.objects(below)
-        self.listings.append(len(found))
-        return found
+        entries = self._store.objects(below)
+        self.listings.append(len(entries))
+        return entries
 
 
 @contextmanager
@@ -38,11 +38,11 @@ def folder_listings() -> Iterator[list[int]]:
     """Record the size of each listing in this thread, for code that opens its own stores."""
     listings: list[int] = []
 
-    def note(frame: Any, event: str, returned: Any) -> None:
+    def record_listing(frame: Any, event: str, returned: Any) -> None:
         if event == "return" and frame.f_code is FolderStore.objects.__code__:
             listings.append(len(returned or ()))
 
-    sys.setprofile(note)
+    sys.setprofile(record_listing)
     try:
         yield listings
     finally:

@@ -44,7 +44,7 @@ def damaged(path: Path, server: str) -> Path:
 def contents(path: Path) -> dict[str, bytes]:
     """Return the contents of all files under a directory, by relative path."""
     return {
-        str(one.relative_to(path)): one.read_bytes() for one in path.rglob("*") if one.is_file()
+        str(file.relative_to(path)): file.read_bytes() for file in path.rglob("*") if file.is_file()
     }
 
 
@@ -57,7 +57,7 @@ def repair(path: Path, server: str) -> Repaired:
 
 def told(path: Path, *options: str) -> dict[str, Any]:
     """Run `sturdis repair --json` and return the parsed output."""
-    answer = sturdis("repair", str(path), "--json", *options)
-    found = json.loads(answer.stdout)
-    assert isinstance(found, dict)
-    return found
+    result = sturdis("repair", str(path), "--json", *options)
+    report = json.loads(result.stdout)
+    assert isinstance(report, dict)
+    return report

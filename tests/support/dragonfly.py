@@ -149,19 +149,19 @@ def _error(text: str) -> tuple[Words, Answer]:
 def _rewritten(rewrite: Callable[[str], str]) -> Answer:
     """Return a function that rewrites text replies but not errors or QUEUED."""
 
-    def answer(reply: bytes) -> bytes:
+    def rewrite_reply(reply: bytes) -> bytes:
         if not reply.startswith((b"$", b"=")):
             return reply
         return _bulk(rewrite(reply.partition(b"\r\n")[2][:-2].decode().removeprefix("txt:")))
 
-    return answer
+    return rewrite_reply
 
 
 def _client_list(text: str) -> str:
-    form, lines = replies.parts(recorded("client-list").splitlines()[-1], between=" "), []
+    template, lines = replies.parts(recorded("client-list").splitlines()[-1], between=" "), []
     for line in text.splitlines():
         real = replies.parts(line, between=" ")
-        fields = form | {name: real.get(name, "") for name in CLIENT_FIELDS}
+        fields = template | {name: real.get(name, "") for name in CLIENT_FIELDS}
         fields["name"] = fields["name"] or fields["id"]
         lines.append(" ".join(f"{name}={value}" for name, value in fields.items()) + "\n")
     return "".join(lines)
@@ -191,36 +191,43 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
             self.changed["oom_rejections"] = str(replies.number(self.changed, "oom_rejections") + 1)
             return _error("ERR Out of memory")
         if upper[0].startswith(b"EVAL"):
-            return self._script(upper[0], *words[1:])
-        return self._about_server(upper, words) or (words, bytes)
+            return self._translate_script(upper[0], *words[1:])
+        return self._translate_server_command(upper, words) or (words, bytes)
 
-    def _about_server(self, upper: Words, words: Words) -> tuple[Words, Answer] | None:
-        found: tuple[Words, Answer] | None = None
+    def _translate_server_command(self, upper: Words, words: Words) -> tuple[Words, Answer] | None:
+        translation: tuple[Words, Answer] | None = None
         match upper:
             case [b"INFO", *_]:
-                wanted = {word.decode().lower() for word in words[1:]}
-                found = [b"INFO", b"all"], _rewritten(lambda text: self._info(text, wanted))
+                requested = {word.decode().lower() for word in words[1:]}
+                translation = (
+                    [b"INFO", b"all"],
+                    _rewritten(lambda text: self._rewrite_info(text, requested)),
+                )
             case [b"HELLO", *_]:  # Dragonfly allows spaces in client names
-                found = words[:2], bytes
+                translation = words[:2], bytes
             case [b"CLIENT", b"LIST", *_]:
-                found = words, _rewritten(_client_list)
+                translation = words, _rewritten(_client_list)
             case [b"CONFIG", b"GET", *_]:
                 names = fnmatch.filter(self.settings, words[2].decode().replace("-", "_"))
-                found = _always(packed([w for name in names for w in (name, self.settings[name])]))
+                translation = _always(
+                    packed([w for name in names for w in (name, self.settings[name])])
+                )
             case [b"CONFIG", b"SET", *_]:
-                found = self._set(words)
+                translation = self._set(words)
             case [b"SCRIPT", b"LOAD", _script]:
-                refused = _script_refusal(words[2])
-                found = _error(refused) if refused else _always(_bulk(self._load(words[2])))
+                error = _script_refusal(words[2])
+                translation = _error(error) if error else _always(_bulk(self._load(words[2])))
             case [b"SCRIPT", b"EXISTS", *_]:
-                known = (b":%d\r\n" % (digest in self.scripts) for digest in words[2:])
-                found = _always(b"*%d\r\n%s" % (len(words) - 2, b"".join(known)))
+                flags = (b":%d\r\n" % (digest in self.scripts) for digest in words[2:])
+                translation = _always(b"*%d\r\n%s" % (len(words) - 2, b"".join(flags)))
             case [b"SAVE"]:
-                found = words, self._saved
+                translation = words, self._record_save
             case [b"CLUSTER", b"NODES"] if self.mode == EMULATED:
-                at = f"{LOOPBACK}:{self.server_address[1]}@{self.server_address[1]}"
-                found = _always(_bulk(f"{40 * 'a'} {at} myself,master - 0 0 0 connected 0-16383\n"))
-        return found
+                address = f"{LOOPBACK}:{self.server_address[1]}@{self.server_address[1]}"
+                translation = _always(
+                    _bulk(f"{40 * 'a'} {address} myself,master - 0 0 0 connected 0-16383\n")
+                )
+        return translation
 
     def _is_full(self) -> bool:
         limit = int(self.settings["maxmemory"])
@@ -240,20 +247,24 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
         self.scripts[digest.encode()] = script
         return digest
 
-    def _script(self, name: bytes, script: bytes, *rest: bytes) -> tuple[Words, Answer]:
+    def _translate_script(self, name: bytes, script: bytes, *rest: bytes) -> tuple[Words, Answer]:
         if name.startswith(b"EVALSHA"):
             if script not in self.scripts:
                 return _error("NOSCRIPT No matching script. Please use EVAL.")
             script = self.scripts[script]
-        if refused := _script_refusal(script):
-            return _error(refused)
+        if error := _script_refusal(script):
+            return _error(error)
         self._load(script)
         keys = {PLAIN: "declared", EMULATED: "tags", UNDECLARED: "any"}[self.mode]
         growing = sorted(GROWING) if self._is_full() else ()
-        judged = JUDGED % (keys, ", ".join(f"{one.decode()} = true" for one in growing))
-        return [name.replace(b"SHA", b""), " ".join(judged.split()).encode() + script, *rest], bytes
+        prelude = JUDGED % (keys, ", ".join(f"{command.decode()} = true" for command in growing))
+        return [
+            name.replace(b"SHA", b""),
+            " ".join(prelude.split()).encode() + script,
+            *rest,
+        ], bytes
 
-    def _saved(self, reply: bytes) -> bytes:
+    def _record_save(self, reply: bytes) -> bytes:
         now = str(int(time.time()))
         if reply.startswith(b"+"):
             self.changed["last_success_save"] = now
@@ -262,31 +273,31 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
             self.changed |= {"last_failed_save": now, "last_error": error}
         return reply
 
-    def _info(self, text: str, wanted: set[str]) -> str:
+    def _rewrite_info(self, text: str, wanted: set[str]) -> str:
         real = replies.parse(text)
-        form = sections(recorded("info-emulated" if self.mode == EMULATED else "info-render"))
+        template = sections(recorded("info-emulated" if self.mode == EMULATED else "info-render"))
         if real["role"] != "master":
-            form |= sections(recorded("info-replica"))
+            template |= sections(recorded("info-replica"))
         keyspace = {name: value for name, value in real.items() if re.fullmatch(r"db\d+", name)}
-        form["Keyspace"] = {"db0": "keys=0,expires=0"} | {
+        template["Keyspace"] = {"db0": "keys=0,expires=0"} | {
             name: ",".join(value.split(",")[:2]) for name, value in keyspace.items()
         }
-        form["Commandstats"] = {
+        template["Commandstats"] = {
             name: ",".join(value.split(",")[:3])
             for name, value in real.items()
             if name.startswith("cmdstat_")
         }
-        for name in form["Cpu"].keys() & real.keys():  # microseconds lack their leading zeros
+        for name in template["Cpu"].keys() & real.keys():  # microseconds lack their leading zeros
             seconds, _point, microseconds = real[name].partition(".")
-            form["Cpu"][name] = f"{seconds}.{int(microseconds)}"
+            template["Cpu"][name] = f"{seconds}.{int(microseconds)}"
         values = {name: real[name] for name in LIVE & real.keys()} | self.changed
         values["maxmemory"] = self.settings["maxmemory"]
-        shown = []
-        for title, fields in form.items():
+        blocks = []
+        for title, fields in template.items():
             if {"all", title.lower()} & wanted or not (wanted or title.lower() in ON_REQUEST):
                 lines = (f"{name}:{values.get(name, value)}\r\n" for name, value in fields.items())
-                shown.append(f"# {title}\r\n{''.join(lines)}")
-        return "\r\n".join(shown)
+                blocks.append(f"# {title}\r\n{''.join(lines)}")
+        return "\r\n".join(blocks)
 
 
 def _read_reply(stream: BufferedReader) -> bytes:
@@ -305,26 +316,28 @@ class _Forwarder(socketserver.BaseRequestHandler):
     server: _Dragonfly
 
     def handle(self) -> None:
-        reader, answers = hiredis.Reader(), deque[Answer]()
+        reader, rewriters = hiredis.Reader(), deque[Answer]()
         with (
             contextlib.suppress(OSError),
             socket.create_connection((LOOPBACK, self.server.server.port)) as backend,
         ):
             for end in (backend, self.request):
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            back = threading.Thread(target=self._answer, args=(backend, answers), daemon=True)
+            back = threading.Thread(
+                target=self._forward_replies, args=(backend, rewriters), daemon=True
+            )
             back.start()
             with contextlib.suppress(ConnectionResetError):
                 while data := self.request.recv(65536):
                     reader.feed(data)
-                    while (words := reader.gets()) is not False:
-                        sent, answer = self.server.translate(words)
-                        answers.append(answer)
+                    while (args := reader.gets()) is not False:
+                        sent, rewrite_reply = self.server.translate(args)
+                        rewriters.append(rewrite_reply)
                         backend.sendall(packed(sent))
             backend.shutdown(socket.SHUT_WR)
             back.join()
 
-    def _answer(self, backend: socket.socket, answers: deque[Answer]) -> None:
+    def _forward_replies(self, backend: socket.socket, answers: deque[Answer]) -> None:
         with contextlib.suppress(OSError), backend.makefile("rb") as stream:
             while reply := _read_reply(stream):
                 self.request.sendall(answers.popleft()(reply) if answers else reply)

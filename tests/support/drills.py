@@ -41,9 +41,9 @@ class Drill:
 
 def drill(*parts: Event | SurveyedJob) -> Drill:
     """Build a `Drill` from a mix of events and remaining jobs."""
-    left = tuple(part for part in parts if isinstance(part, SurveyedJob))
-    told = tuple(part for part in parts if not isinstance(part, SurveyedJob))
-    return Drill(told, Survey(SURVEYED_AT, left))
+    jobs = tuple(part for part in parts if isinstance(part, SurveyedJob))
+    events = tuple(part for part in parts if not isinstance(part, SurveyedJob))
+    return Drill(events, Survey(SURVEYED_AT, jobs))
 
 
 def acknowledged(uuid: str, at: int = 10, job_id: str = "1") -> tuple[Intent, Acknowledged]:
@@ -99,11 +99,11 @@ any_event: st.SearchStrategy[Event] = st.one_of(
 intents = st.tuples(*(made(Intent, times, st.just(uuid), texts, texts) for uuid in "abcd"))
 found = made(SurveyedJob, uuids, job_ids, states, texts)
 kills = st.lists(times, max_size=3, unique=True).map(
-    lambda drawn: [event for number, at in enumerate(drawn) for event in killed(number, at)]
+    lambda drawn: [event for number, at_ms in enumerate(drawn) for event in killed(number, at_ms)]
 )
 
 drills: st.SearchStrategy[Drill] = made(
-    lambda asked, told, faults, left: drill(*asked, *told, *faults, *left),
+    lambda asked, events, faults, left: drill(*asked, *events, *faults, *left),
     intents, st.lists(job_events, max_size=15), kills, st.lists(found, max_size=4),
 )  # fmt: skip
 """A strategy for a drill with four submitted jobs, each with an arbitrary outcome."""

@@ -16,5 +16,5 @@ def started(tmp_path_factory):
 @pytest.fixture
 def link(started):
     started.call("FLUSHALL")
-    with Link(Address(LOOPBACK, started.port)) as link:
-        yield link
+    with Link(Address(LOOPBACK, started.port)) as conn:
+        yield conn

@@ -37,11 +37,11 @@ def examined(target: Server | str) -> Diagnoses:
 
 
 def ids(found: Diagnoses) -> set[str]:
-    return {one.id for one in found.found} - OF_THE_MACHINE - {"configuration"}
+    return {finding.id for finding in found.found} - OF_THE_MACHINE - {"configuration"}
 
 
 def told(found: Diagnoses, name: str) -> Diagnosis:
-    return next(one for one in found.found if one.id == name)
+    return next(finding for finding in found.found if finding.id == name)
 
 
 def advised_commands(advice: str) -> list[str]:
@@ -53,14 +53,14 @@ def type_commands(advice: str, folder: Path) -> None:
     """Run each Sturdis command in the advice in a shell, confirming any prompts."""
     path = f"{preloaded.get_script_directory()}{os.pathsep}{os.environ['PATH']}"
     for command in (line for line in advised_commands(advice) if line.startswith("sturdis ")):
-        asks = re.match(r"sturdis queues (retry|remove|promote|repair) ", command)
-        typed = f"{command} --yes" if asks else command
-        done = subprocess.run(
-            ["sh", "-c", typed], cwd=folder, env=os.environ | {"PATH": path},
+        prompts = re.match(r"sturdis queues (retry|remove|promote|repair) ", command)
+        command_line = f"{command} --yes" if prompts else command
+        result = subprocess.run(
+            ["sh", "-c", command_line], cwd=folder, env=os.environ | {"PATH": path},
             capture_output=True, text=True, check=False,
         )  # fmt: skip
         allowed = (0, 1) if " repair " in command else (0,)  # 1: other problems remain
-        assert done.returncode in allowed, f"{typed}\n{done.stdout}{done.stderr}"
+        assert result.returncode in allowed, f"{command_line}\n{result.stdout}{result.stderr}"
 
 
 async def add(url: str, count: int, queue: str = "mails") -> None:

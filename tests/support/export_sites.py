@@ -14,7 +14,9 @@ from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK
 
 HOUR_MS = 3_600_000
-MANAGED = [word for one in ("PSYNC", "SYNC", "CONFIG") for word in ("--rename-command", one, "")]
+MANAGED = [
+    word for command in ("PSYNC", "SYNC", "CONFIG") for word in ("--rename-command", command, "")
+]
 
 
 class Site:
@@ -29,26 +31,26 @@ class Site:
 
     def archive(self, verb, *options, status=0):
         target = [self.url] if verb in ("status", "prove") else []
-        answer = sturdis("archive", verb, *target, self.address, "--json", *options)
-        assert answer.returncode == status, answer.stdout + answer.stderr
-        return json.loads(answer.stdout)
+        result = sturdis("archive", verb, *target, self.address, "--json", *options)
+        assert result.returncode == status, result.stdout + result.stderr
+        return json.loads(result.stdout)
 
     def try_restore(self, *options):
         return sturdis("restore", self.address, "--into", self.url, "--yes", *options)
 
     def restore(self, *options, queue="mails"):
-        answer = self.try_restore("--queue", queue, "--json", *options)
-        assert answer.returncode == 0, answer.stderr
-        return json.loads(answer.stdout)
+        result = self.try_restore("--queue", queue, "--json", *options)
+        assert result.returncode == 0, result.stderr
+        return json.loads(result.stdout)
 
     def times(self):
         return storage.listing(self.store).times
 
 
 @contextmanager
-def application(site, package="bullmq"):
+def application(backup_env, package="bullmq"):
     """Yield a function that runs JavaScript in undo.mjs."""
-    command = [tiers.program("node"), SUPPORT / "undo.mjs", str(site.server.port), package]
+    command = [tiers.program("node"), SUPPORT / "undo.mjs", str(backup_env.server.port), package]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, **pipes) as process:
 
@@ -74,7 +76,7 @@ def add(number, options="{ removeOnComplete: true }"):
 def waiting(server, base="bull:mails"):
     """Return the ids of the waiting jobs, the next one first."""
     lists = (server.call("LRANGE", f"{base}:{part}", 0, -1) for part in ("wait", "paused"))
-    return [job.decode() for some in lists for job in reversed(some)]
+    return [job.decode() for job_ids in lists for job in reversed(job_ids)]
 
 
 def plant(server, name, jobs):

@@ -38,9 +38,9 @@ class FailingLink(Link):
         self._prelude = f"local FAULT, AT = '{fault}', {at}{FAILING}".encode()
         super().__init__(Address(LOOPBACK, port))
 
-    def call(self, *words):
-        if words[0] == "EVALSHA" and "begin" not in words:
+    def call(self, *args):
+        if args[0] == "EVALSHA" and "begin" not in args:
             return ErrorReply("NOSCRIPT")
-        if words[0] == "EVAL" and "begin" not in words:
-            return super().call("EVAL", self._prelude + words[1], *words[2:])
-        return super().call(*words)
+        if args[0] == "EVAL" and "begin" not in args:
+            return super().call("EVAL", self._prelude + args[1], *args[2:])
+        return super().call(*args)

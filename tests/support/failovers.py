@@ -35,9 +35,9 @@ class Group:
         self.sentinel.call("SENTINEL", "SET", "main", "down-after-milliseconds", 500)
         if slow_ms:
             self.sentinel.call("CLIENT", "PAUSE", slow_ms)
-        asked = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main")
+        command = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main")
         port = str(self.replica.port)
-        wait_until(lambda: port in texts(self.sentinel.call(*asked)), "the promotion")
+        wait_until(lambda: port in texts(self.sentinel.call(*command)), "the promotion")
 
 
 @contextlib.contextmanager

@@ -34,10 +34,10 @@ async def add(server: Server, count: int, **options: int) -> list[BaseException 
     queue = Queue(ODD, {"connection": url_of(server)})
     try:
         added = [queue.add("job", {"text": "x" * 1000}, options) for _ in range(count)]
-        given = await asyncio.gather(*added, return_exceptions=True)
+        results = await asyncio.gather(*added, return_exceptions=True)
     finally:
         await queue.close()
-    return [one if isinstance(one, BaseException) else None for one in given]
+    return [result if isinstance(result, BaseException) else None for result in results]
 
 
 def fill_a_queue(server: Server) -> None:
@@ -61,8 +61,8 @@ def fail_jobs(server: Server) -> None:
 
 def fill_the_memory(server: Server) -> None:
     server.call("CONFIG", "SET", "maxmemory", int(server.info("memory")["used_memory"]))
-    refused = asyncio.run(add(server, 3))
-    assert all("OutOfMemory" in repr(error) or "OOM" in repr(error) for error in refused), refused
+    errors = asyncio.run(add(server, 3))
+    assert all("OutOfMemory" in repr(error) or "OOM" in repr(error) for error in errors), errors
 
 
 def have_no_limit(server: Server) -> None:
@@ -81,32 +81,32 @@ def follow_another(server: Server) -> None:
 
 
 def evict(server: Server) -> None:
-    with Link(Address(LOOPBACK, server.port)) as link:
-        link.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(1000)])
-        link.call("CONFIG", "SET", "maxmemory-policy", "allkeys-random")
+    with Link(Address(LOOPBACK, server.port)) as conn:
+        conn.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(1000)])
+        conn.call("CONFIG", "SET", "maxmemory-policy", "allkeys-random")
 
         def is_evicting() -> bool:  # not at once if the memory in use was that of a client
             used = int(server.info("memory")["used_memory"])
-            link.call("CONFIG", "SET", "maxmemory", used - 500_000)
-            link.call("SET", "one", "more")
+            conn.call("CONFIG", "SET", "maxmemory", used - 500_000)
+            conn.call("SET", "one", "more")
             return server.info("stats")["evicted_keys"] != "0"
 
         wait_until(is_evicting, "a key is evicted")
-        link.call("CONFIG", "SET", "maxmemory", "200mb")
+        conn.call("CONFIG", "SET", "maxmemory", "200mb")
 
 
 def reject(server: Server) -> None:
-    with Link(Address(LOOPBACK, server.port)) as link:
-        link.call("CONFIG", "SET", "maxclients", int(server.info("clients")["connected_clients"]))
-        with contextlib.ExitStack() as connected:
-            wait_until(lambda: turned_away(server, connected), "a connection to be turned away")
-        link.call("CONFIG", "SET", "maxclients", 5000)
+    with Link(Address(LOOPBACK, server.port)) as conn:
+        conn.call("CONFIG", "SET", "maxclients", int(server.info("clients")["connected_clients"]))
+        with contextlib.ExitStack() as stack:
+            wait_until(lambda: turned_away(server, stack), "a connection to be turned away")
+        conn.call("CONFIG", "SET", "maxclients", 5000)
 
 
 def turned_away(server: Server, connected: contextlib.ExitStack) -> bool:
-    one = connected.enter_context(socket.create_connection((LOOPBACK, server.port)))
-    one.sendall(b"PING\r\n")
-    return one.recv(100).startswith(b"-ERR max number")
+    client = connected.enter_context(socket.create_connection((LOOPBACK, server.port)))
+    client.sendall(b"PING\r\n")
+    return client.recv(100).startswith(b"-ERR max number")
 
 
 def switch_appendonly_off(server: Server) -> None:
@@ -149,8 +149,8 @@ def refuse_scripts(server: Server) -> None:
 def archive_nothing(server: Server) -> None:
     """Follow the server as an archiver does, and acknowledge nothing."""
     primary = Primary(Address(LOOPBACK, server.port), Event())
-    primary.follow("?", -1)
-    for _chunk in primary.snapshot():
+    primary.send_psync("?", -1)
+    for _chunk in primary.read_snapshot():
         pass
     primary.acknowledge(0)
     weakref.finalize(server, primary.__exit__)

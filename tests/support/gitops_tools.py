@@ -20,23 +20,23 @@ environments:
 """
 
 
-def helm(*words: str | Path) -> subprocess.CompletedProcess[str]:
+def helm(*args: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [tiers.helm() or "helm", *words], capture_output=True, text=True, check=False
+        [tiers.helm() or "helm", *args], capture_output=True, text=True, check=False
     )
 
 
 def composed(folder: Path) -> list[Any]:
     """Return the objects that kustomize builds from a directory."""
-    made = subprocess.run(
+    result = subprocess.run(
         [tiers.kubectl() or "kubectl", "kustomize", folder], capture_output=True, check=False
     )
-    assert made.returncode == 0, made.stderr.decode()
-    return list(yaml.load_all(made.stdout, yaml.CSafeLoader))
+    assert result.returncode == 0, result.stderr.decode()
+    return list(yaml.load_all(result.stdout, yaml.CSafeLoader))
 
 
 def by_name(manifests) -> dict[tuple[str, str], Any]:
-    return {(one["kind"], one["metadata"]["name"]): one for one in manifests}
+    return {(manifest["kind"], manifest["metadata"]["name"]): manifest for manifest in manifests}
 
 
 def write(files: tree.Tree, root: Path) -> None:

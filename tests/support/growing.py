@@ -32,8 +32,8 @@ SET = Ref(STATEFUL_SET, "redis", "redis")
 
 
 def set_of(spec: Spec) -> Manifest:
-    (found,) = (one for one in rendered(spec) if one["kind"] == "StatefulSet")
-    return found
+    (stateful_set,) = (manifest for manifest in rendered(spec) if manifest["kind"] == "StatefulSet")
+    return stateful_set
 
 
 @dataclass
@@ -61,14 +61,14 @@ class World:
         assert claim is not None
         claim["spec"]["resources"]["requests"]["storage"] = self.spec.storage.size
         claim["status"]["capacity"] = {"storage": self.capacity}
-        live = self._filled(set_of(self.spec))
+        live = self._fill_defaults(set_of(self.spec))
         if self.restarted:
             notes = live["spec"]["template"]["metadata"]["annotations"]
             notes["kubectl.kubernetes.io/restartedAt"] = "2026-11-25T12:00:00Z"
-        one = pod(self.spec)
-        self._keep(one, live)
+        live_pod = pod(self.spec)
+        self._adopt_pod(live_pod, live)
         allowed = {"metadata": {"name": "longhorn-replicated"}, "allowVolumeExpansion": True}
-        self.facts = replace(self.facts, claim=claim, pod=one, storage_class=allowed)
+        self.facts = replace(self.facts, claim=claim, pod=live_pod, storage_class=allowed)
         self.made_from = copy.deepcopy(live["spec"]["template"])
         self._put(live)
 
@@ -115,7 +115,7 @@ class World:
 
     def apply(self, manifest: Manifest, *, force: bool) -> None:
         assert not force
-        self._request(lambda: self._put(self._filled(manifest)))
+        self._request(lambda: self._put(self._fill_defaults(manifest)))
 
     def scenes(self, _seconds: float) -> Iterator[DeploymentState]:
         for look in itertools.count():
@@ -129,30 +129,30 @@ class World:
         return Ref(STATEFUL_SET, self.spec.name, self.spec.namespace)
 
     def _request(self, act: Callable[[], Any]) -> None:
-        self._go_on()
+        self._maybe_interrupt()
         act()
         self._reconcile()
-        self._go_on()
+        self._maybe_interrupt()
 
-    def _go_on(self) -> None:
+    def _maybe_interrupt(self) -> None:
         if self.requests_left <= 0:
             raise CutOffError
         self.requests_left -= 1
 
-    def _filled(self, manifest: Manifest) -> Manifest:
+    def _fill_defaults(self, manifest: Manifest) -> Manifest:
         """Add the fields that the API server would set."""
-        made = copy.deepcopy(manifest)
-        made["metadata"] |= {
+        live = copy.deepcopy(manifest)
+        live["metadata"] |= {
             "uid": f"set-{next(self.uids)}",
             "generation": 1,
             "managedFields": [{"manager": "sturdis", "operation": "Apply"}],
         }
-        made["spec"]["template"]["metadata"].setdefault("creationTimestamp", None)
-        made["spec"]["template"]["spec"].setdefault("dnsPolicy", "ClusterFirst")
-        for one in made["spec"]["volumeClaimTemplates"]:
-            one |= {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "status": {}}
-        made["status"] = {"updateRevision": "redis-1", "observedGeneration": 1}
-        return made
+        live["spec"]["template"]["metadata"].setdefault("creationTimestamp", None)
+        live["spec"]["template"]["spec"].setdefault("dnsPolicy", "ClusterFirst")
+        for template in live["spec"]["volumeClaimTemplates"]:
+            template |= {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "status": {}}
+        live["status"] = {"updateRevision": "redis-1", "observedGeneration": 1}
+        return live
 
     def _put(self, live: Manifest | None) -> None:
         self.facts = replace(self.facts, live={**self.facts.live, self._ref: live})
@@ -164,27 +164,27 @@ class World:
 
     def _reconcile(self) -> None:
         """Simulate the controller: adopt the pod, and replace it if its template changed."""
-        live, one = self.stateful_set, self.facts.pod
-        if live is None or one is None or "deletionTimestamp" in live["metadata"]:
+        live, live_pod = self.stateful_set, self.facts.pod
+        if live is None or live_pod is None or "deletionTimestamp" in live["metadata"]:
             return
-        assert metadata.selector(self.spec).items() <= one["metadata"]["labels"].items()
-        self._keep(one, live)
-        if live["spec"]["replicas"] == 1 and _told(live["spec"]["template"]) != self.made_told:
-            one["metadata"]["uid"] = f"pod-{next(self.uids)}"
+        assert metadata.selector(self.spec).items() <= live_pod["metadata"]["labels"].items()
+        self._adopt_pod(live_pod, live)
+        if live["spec"]["replicas"] == 1 and _told(live["spec"]["template"]) != self.pod_template:
+            live_pod["metadata"]["uid"] = f"pod-{next(self.uids)}"
             self.made_from = copy.deepcopy(live["spec"]["template"])
 
     @property
-    def made_told(self) -> Manifest:
+    def pod_template(self) -> Manifest:
         return _told(self.made_from)
 
-    def _keep(self, one: Manifest, live: Manifest) -> None:
+    def _adopt_pod(self, one: Manifest, live: Manifest) -> None:
         owner = {"kind": "StatefulSet", "uid": live["metadata"]["uid"], "controller": True}
         one["metadata"]["ownerReferences"] = [owner]
 
 
 def _told(template: Manifest) -> Manifest:
     """Drop null metadata from a template, as the revision hash does."""
-    meta = {key: one for key, one in template["metadata"].items() if one is not None}
+    meta = {key: value for key, value in template["metadata"].items() if value is not None}
     return {"metadata": meta, "spec": template["spec"]}
 
 
@@ -194,7 +194,7 @@ def decided(spec: Spec, facts: Facts, former: Manifest | Unseen | None = None) -
 
 
 def actions(growth: GrowPlan) -> list[Action]:
-    return [step.action for step in growth.changing]
+    return [step.action for step in growth.mutating_steps]
 
 
 def event(reason: str, message: str, uid: str = "uid-of-claim") -> Manifest:

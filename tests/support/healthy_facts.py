@@ -117,9 +117,15 @@ def with_queue(completed: int = 0, failed: int = 0, **seen: Any) -> ServerFacts:
 
 def not_passed(facts: ServerFacts, spec: Spec | None = None) -> dict[str, Verdict]:
     report = checks.check(spec or Spec(), facts)
-    return {one.check: one.verdict for one in report.findings if one.verdict is not Verdict.PASS}
+    return {
+        result.check: result.verdict
+        for result in report.findings
+        if result.verdict is not Verdict.PASS
+    }
 
 
 def finding(facts: ServerFacts, check: str, spec: Spec | None = None) -> Finding:
-    (found,) = (one for one in checks.check(spec or Spec(), facts).findings if one.check == check)
-    return found
+    (match,) = (
+        result for result in checks.check(spec or Spec(), facts).findings if result.check == check
+    )
+    return match

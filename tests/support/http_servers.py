@@ -61,8 +61,8 @@ def asked(url: str, method: str = "GET", *, password: str = "") -> tuple[int, st
         url, method=method, headers={"Authorization": f"Basic {login}"}
     )
     try:
-        with urllib.request.urlopen(request) as answer:
-            return answer.status, answer.read().decode()
-    except urllib.error.HTTPError as refusal:
-        refusal.close()
-        return refusal.code, ""
+        with urllib.request.urlopen(request) as response:
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as error:
+        error.close()
+        return error.code, ""

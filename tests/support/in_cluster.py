@@ -15,8 +15,8 @@ from tests.support.healthy_facts import CONFIG, HEALTHY
 
 SPEC = Spec()
 PLACE: ClusterDeployment = place(SPEC)
-LIVE = {ref_of(one): one for one in PLACE.wanted}
-STATEFUL_SET = next(one for one in PLACE.wanted if one["kind"] == "StatefulSet")
+LIVE = {ref_of(manifest): manifest for manifest in PLACE.wanted}
+STATEFUL_SET = next(manifest for manifest in PLACE.wanted if manifest["kind"] == "StatefulSet")
 
 POD_SEEN: Manifest = {
     "metadata": {
@@ -58,7 +58,7 @@ CLUSTER = ClusterFacts(
     pod=POD_SEEN,
     claim=CLAIM_SEEN,
     live=LIVE,
-    services=tuple(one for one in PLACE.wanted if one["kind"] == "Service"),
+    services=tuple(manifest for manifest in PLACE.wanted if manifest["kind"] == "Service"),
     events=(),
     logs={},
     from_another_pod=PingFromPod("PONG", "10.0.0.1"),

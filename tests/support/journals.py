@@ -70,7 +70,9 @@ class Journaled:
         """Wait until the journal has a change of a job."""
 
         def is_stored():
-            return any(one.id == job and state in (None, one.state) for one in self.changes())
+            return any(
+                change.id == job and state in (None, change.state) for change in self.changes()
+            )
 
         wait_until(is_stored, f"the journal has job {job}")
 
@@ -85,6 +87,6 @@ class Journaled:
         return [(loss.kind, loss.jobs) for loss in self.status().held if loss.is_major]
 
     def restore(self, *options):
-        answer = sturdis("restore", self.address, "--into", self.url, "--yes", "--json", *options)
-        assert answer.returncode == 0, answer.stdout + answer.stderr
-        return json.loads(answer.stdout)
+        result = sturdis("restore", self.address, "--into", self.url, "--yes", "--json", *options)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return json.loads(result.stdout)

@@ -41,13 +41,13 @@ class _Liar(socketserver.StreamRequestHandler):
     def handle(self) -> None:
         with contextlib.suppress(OSError, ValueError):
             while head := self.rfile.readline():
-                words = [self._word() for _ in range(int(head[1:]))]
-                if words[0].upper() in (b"PING", b"HELLO"):
+                args = [self._read_argument() for _ in range(int(head[1:]))]
+                if args[0].upper() in (b"PING", b"HELLO"):
                     self.connection.sendall(b"+PONG\r\n")
                 else:
                     self.server.answer(self.connection)
 
-    def _word(self) -> bytes:
+    def _read_argument(self) -> bytes:
         length = int(self.rfile.readline()[1:])
         return self.rfile.read(length + 2)[:-2]
 
@@ -58,10 +58,10 @@ class _Server(socketserver.ThreadingTCPServer):
 
 
 @contextlib.contextmanager
-def lying(answer: Answer) -> Iterator[str]:
+def lying(responder: Answer) -> Iterator[str]:
     """Run a server that replies with the given function, and yield its URL."""
     with _Server(("127.0.0.1", 0), _Liar) as server:
-        server.answer = answer
+        server.answer = responder
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
             yield f"redis://127.0.0.1:{server.server_address[1]}"

@@ -38,12 +38,12 @@ HELD = (
 )
 
 
-def client(name: str = "", **more: Any) -> Client:
-    given: dict[str, Any] = {
+def client(name: str = "", **overrides: Any) -> Client:
+    defaults: dict[str, Any] = {
         "address": "10.0.0.7:4000", "idle": 1, "command": "get", "flags": "N", "library": "",
         "pending": 0,
     }  # fmt: skip
-    return Client(name=name, **(given | more))
+    return Client(name=name, **(defaults | overrides))
 
 
 WORKER = client(NAME, command="bzpopmin", flags="b", library="ioredis")
@@ -55,14 +55,14 @@ def disk_samples(syncing: int, count: int) -> list[DiskSample]:
 
 def sight(**live: Any) -> RunningServer:
     info = dict(healthy.INFO)
-    given: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "seconds": 2.0,
         "before": info,
         "after": info,
         "disk_samples": disk_samples(1, 20),
     }
     facts = replace(healthy.HEALTHY, round_trip=NOT_TRIED, features=NOT_TRIED, job=NOT_TRIED)
-    return RunningServer("x", facts, ServerActivity(**(given | live)), ELSEWHERE)
+    return RunningServer("x", facts, ServerActivity(**(defaults | live)), ELSEWHERE)
 
 
 def found(seen: RunningServer) -> list[Diagnosis]:
@@ -73,18 +73,18 @@ def found(seen: RunningServer) -> list[Diagnosis]:
 
 
 def ids(seen: RunningServer) -> list[str]:
-    return [one.id for one in found(seen)]
+    return [diagnosis.id for diagnosis in found(seen)]
 
 
 def only(seen: RunningServer) -> Diagnosis:
-    (one,) = found(seen)
-    return one
+    (diagnosis,) = found(seen)
+    return diagnosis
 
 
 def queue(
-    before: QueueSample, after: QueueSample | None = None, **more: Any
+    before: QueueSample, after: QueueSample | None = None, **overrides: Any
 ) -> tuple[QueueSamples]:
-    return (QueueSamples(before, after or before, **more),)
+    return (QueueSamples(before, after or before, **overrides),)
 
 
 def risen(**fields: str) -> dict[str, object]:
@@ -96,7 +96,7 @@ def notes(seen: RunningServer) -> tuple[str, ...]:
 
 
 def full(**live: Any) -> Diagnosis:
-    seen = sight(memory=HELD, **live)
+    server = sight(memory=HELD, **live)
     info = healthy.INFO | {"used_memory": "640000000"}
-    (told,) = found(replace(seen, server=replace(seen.server, info=info)))
-    return told
+    (diagnosis,) = found(replace(server, server=replace(server.server, info=info)))
+    return diagnosis

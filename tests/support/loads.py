@@ -67,9 +67,9 @@ def wait_for_events(folder: Path, kind: type[Event], count: int) -> None:
 
 def drain(address: Address) -> None:
     """Wait until the load has no pending jobs."""
-    with Link(address) as link:
+    with Link(address) as conn:
         try:
-            wait_until(lambda: survey.pending(link, "bull", QUEUES) == 0, "the queues are empty")
+            wait_until(lambda: survey.pending(conn, "bull", QUEUES) == 0, "the queues are empty")
         except AssertionError as error:
             jobs = survey.take(address, "bull", QUEUES).jobs
             left = [job for job in jobs if job.state is not JobState.COMPLETED]

@@ -84,9 +84,9 @@ def writing(server: Server) -> Iterator[None]:
     ended = threading.Event()
 
     def write() -> None:
-        with Link(Address(LOOPBACK, server.port)) as link:
+        with Link(Address(LOOPBACK, server.port)) as conn:
             while not ended.wait(0.001):
-                link.call("SET", "busy", "x" * 1000)
+                conn.call("SET", "busy", "x" * 1000)
 
     with ThreadPoolExecutor() as background:
         background.submit(write)

@@ -53,7 +53,7 @@ class World:
 
     def look(self) -> Pair:
         return Pair(
-            self._standing(Side.SOURCE), self._standing(Side.TARGET), self.held, self.sent_to
+            self._get_state(Side.SOURCE), self._get_state(Side.TARGET), self.held, self.sent_to
         )
 
     def do(self, step: Step) -> None:
@@ -78,7 +78,7 @@ class World:
         self.requests_left, self.steps, self.sent_to = requests, [], None
         try:
             while step := plan.next_step(goal, seen := self.look()):
-                self.strays = seen.strays
+                self.strays = seen.stray_job_count
                 self.do(step)
         except CutOffError:
             return False
@@ -94,7 +94,7 @@ class World:
         self.source.can_resume = self.target.can_resume = False
         self._write()
 
-    def _standing(self, side: Side) -> Standing:
+    def _get_state(self, side: Side) -> Standing:
         server, other = self.of(side), self.of(side.other)
         synced = server.role is Role.FOLLOWER and server.writes == other.writes
         resumes = server.can_resume and server.writes == other.writes[: len(server.writes)]
@@ -111,12 +111,12 @@ class World:
         )
 
     def _request(self, act: Callable[[], None]) -> None:
-        self._go_on()
+        self._maybe_interrupt()
         act()
         self._write()
-        self._go_on()
+        self._maybe_interrupt()
 
-    def _go_on(self) -> None:
+    def _maybe_interrupt(self) -> None:
         if self.requests_left <= 0:
             raise CutOffError
         self.requests_left -= 1
@@ -124,7 +124,7 @@ class World:
     def _write(self) -> None:
         """Let a client write, and a follower that is synced receive it."""
         server = self.of(self.clients_at)
-        synced = [side for side in Side if self._standing(side).is_synced]
+        synced = [side for side in Side if self._get_state(side).is_synced]
         if server.role is Role.PRIMARY and not self.held:
             server.writes.append(len(self.acknowledged))
             self.acknowledged.append(len(self.acknowledged))
@@ -142,7 +142,7 @@ class World:
         self._write_note(side, NOTE)
 
     def _follow(self, side: Side) -> None:
-        seen = self._standing(side)
+        seen = self._get_state(side)
         loads = self.loads and (seen.is_empty or seen.can_replace)
         assert seen.can_resume or loads, "it deletes data"
         self._request(lambda: setattr(self.of(side), "role", Role.FOLLOWER))

@@ -72,13 +72,13 @@ class Project:
     asked: list[str]
     """The paths that npm requested from the registry."""
 
-    def command(self, script, *more):
+    def command(self, script, *extra_args):
         """Return the command that runs bash as an ordinary user, beside Node and busybox."""
         node, npm = (Path(shutil.which(name)).resolve() for name in ("node", "npm"))
         programs = {node: "/bin/node", shutil.which("bash"): "/bin/bash"}
         linked = subprocess.run(["ldd", *programs], capture_output=True, text=True, check=True)
         libraries = set(re.findall(r"(/\S+) \(0x", linked.stdout))
-        glibc = next(Path(one).parent for one in libraries if "/libc.so" in one)
+        glibc = next(Path(library).parent for library in libraries if "/libc.so" in library)
         libraries |= {glibc / name for name in ("libpthread.so.0", "librt.so.1", "libutil.so.1")}
         programs |= {library: library for library in libraries} | {npm.parent.parent: "/npm"}
         programs |= {shutil.which("busybox"): "/bin/busybox"}
@@ -94,12 +94,12 @@ class Project:
             "--clearenv", "--setenv", "HOME", "/tmp", "--setenv", "PATH", "/bin",
             "--setenv", "npm_config_offline", "true",
             "--setenv", "npm_config_update_notifier", "false",
-            *more, "/bin/bash", "-c", script,
+            *extra_args, "/bin/bash", "-c", script,
         ]  # fmt: skip
 
-    def run(self, script, *more):
+    def run(self, script, *extra_args):
         return subprocess.run(
-            self.command(script, *more), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+            self.command(script, *extra_args), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT, text=True, check=False,
         )  # fmt: skip
 

@@ -14,13 +14,13 @@ def container(name: str = "redis", **status: Any) -> dict[str, Any]:
     return head | status
 
 
-def scene(*containers: dict[str, Any], **other: Any) -> DeploymentState:
+def scene(*containers: dict[str, Any], **overrides: Any) -> DeploymentState:
     """Return a deployment state whose scheduled pod has the given container statuses."""
-    found = pod(SPEC, ready=False)
-    found["status"]["containerStatuses"] = list(containers)
+    live_pod = pod(SPEC, ready=False)
+    live_pod["status"]["containerStatuses"] = list(containers)
     stateful_set = {
         "metadata": {"name": "redis", "uid": "uid-of-set", "generation": 2},
         "status": {"observedGeneration": 2, "updateRevision": "redis-1"},
     }
-    given: dict[str, Any] = {"stateful_set": stateful_set, "pod": found, "claim": claim()}
-    return DeploymentState(**given | other)
+    defaults: dict[str, Any] = {"stateful_set": stateful_set, "pod": live_pod, "claim": claim()}
+    return DeploymentState(**defaults | overrides)

@@ -46,26 +46,26 @@ class Host:
             "DOCKER_HOST": f"unix://{self.folder}/socket",
         }
 
-    def run(self, *words: str) -> subprocess.CompletedProcess[str]:
+    def run(self, *args: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [*self.enter, *words], env=self.environ, capture_output=True, text=True, check=False
+            [*self.enter, *args], env=self.environ, capture_output=True, text=True, check=False
         )
 
-    def output(self, *words: str) -> str:
-        done = self.run(*words)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+    def output(self, *args: str) -> str:
+        result = self.run(*args)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
-    def compose(self, *words: str) -> str:
-        return self.output(str(tiers.compose()), "--project-directory", str(self.project), *words)
+    def compose(self, *args: str) -> str:
+        return self.output(str(tiers.compose()), "--project-directory", str(self.project), *args)
 
     def await_healthy(self, container: str) -> None:
         """Run the health check until it passes; without systemd, podman does not run it."""
 
         def is_healthy() -> bool:
-            done = self.run(*self.podman, "healthcheck", "run", container)
-            assert done.returncode in (0, 1), done.stderr + self.compose("logs")
-            return done.returncode == 0
+            result = self.run(*self.podman, "healthcheck", "run", container)
+            assert result.returncode in (0, 1), result.stderr + self.compose("logs")
+            return result.returncode == 0
 
         wait_until(is_healthy, f"{container} is healthy", every=0.5)
 

@@ -51,7 +51,7 @@ class Pod:
         for part in ("etc", "run", "data"):
             (folder / part).mkdir()
         for name, text in objects.deployment(spec)["configmap.yaml"]["data"].items():
-            (folder / "etc" / name).write_text(self._localized(text))
+            (folder / "etc" / name).write_text(self._localize(text))
 
     def _image(self, shell_name: str) -> shells.Shell:
         shell = shells.shell(shell_name, shutil.which("redis-server"), self.folder, client=True)
@@ -61,7 +61,7 @@ class Pod:
         server.write_text(server.read_text().replace("\n", f"\n{hook}\n", 1))
         return shell
 
-    def _localized(self, text: str) -> str:
+    def _localize(self, text: str) -> str:
         text = re.sub(r"(?<![\w}])/(etc|run|data)(/redis\b(?!\.))?", rf"{self.folder}/\1", text)
         text = re.sub(r"(?m)^bind .*", f"bind {self.host}", text.replace("127.0.0.1", self.host))
         return re.sub(r"\b6379\b", str(self.port), text.replace("26379", str(self.sentinel_port)))
@@ -94,11 +94,11 @@ class Pod:
         """Run a script of the ConfigMap, as a hook does."""
         return self._shell.run(self.folder / "etc" / script, environ=self._environ)
 
-    def call(self, *words: str | int, port: int = 0) -> replies.Reply:
+    def call(self, *args: str | int, port: int = 0) -> replies.Reply:
         """Return the server's reply, or None if it does not respond."""
-        at = Address(self.host, port or self.port, username="sturdis", password=PASSWORD)
-        with contextlib.suppress(SturdisError), Link(at, reply_seconds=60) as link:
-            return link.call(*words)
+        address = Address(self.host, port or self.port, username="sturdis", password=PASSWORD)
+        with contextlib.suppress(SturdisError), Link(address, reply_seconds=60) as link:
+            return link.call(*args)
         return None
 
     def info(self) -> dict[str, str]:
@@ -112,8 +112,8 @@ class Pod:
 
 @contextlib.contextmanager
 def running_pods(spec: Spec, folder: Path) -> Iterator[list[Pod]]:
-    both = ports.free_port(), ports.free_port()
-    pods = [Pod(spec, number, folder / f"pod-{number}", *both) for number in range(len(HOSTS))]
+    port_pair = ports.free_port(), ports.free_port()
+    pods = [Pod(spec, number, folder / f"pod-{number}", *port_pair) for number in range(len(HOSTS))]
     with contextlib.ExitStack() as stack:
         for pod in pods:
             pod.start()
@@ -123,19 +123,19 @@ def running_pods(spec: Spec, folder: Path) -> Iterator[list[Pod]]:
 
 def settled(pods):
     """Return the master once both replicas are promotable and sentinel timeouts are reset."""
-    found = []
+    masters = []
 
     def is_settled():
         infos, views = [pod.info() for pod in pods], [pod.sentinel_view() for pod in pods]
-        found[:] = [pod for pod in pods if {pod.host} == {view.get("ip") for view in views}]
+        masters[:] = [pod for pod in pods if {pod.host} == {view.get("ip") for view in views}]
         replicas = [(info.get("master_link_status"), info.get("slave_priority")) for info in infos]
-        patient = {str(sentinel_conf.down_after(LONGEST))}
+        full_timeout = {str(sentinel_conf.down_after(LONGEST))}
         return (
-            found
+            masters
             and replicas.count(("up", "100")) == 2
             and str(infos).count("state=online") == 2
-            and {view["down-after-milliseconds"] for view in views} == patient
+            and {view["down-after-milliseconds"] for view in views} == full_timeout
         )
 
     wait_until(is_settled, "a master with two replicas", every=0.5)
-    return found[0]
+    return masters[0]

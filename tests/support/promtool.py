@@ -27,8 +27,8 @@ def run(*arguments: str, folder: Path) -> subprocess.CompletedProcess[str]:
 def check(rules: Sequence[Mapping[str, Any]], folder: Path) -> str:
     """Lint rules, and return the errors or an empty string."""
     write(folder / "rules.json", {"groups": [{"name": "test", "rules": rules}]})
-    checked = run("check", "rules", "--lint=all", "--lint-fatal", "rules.json", folder=folder)
-    return "" if checked.returncode == 0 else checked.stdout + checked.stderr
+    result = run("check", "rules", "--lint=all", "--lint-fatal", "rules.json", folder=folder)
+    return "" if result.returncode == 0 else result.stdout + result.stderr
 
 
 @dataclass(frozen=True)
@@ -46,10 +46,10 @@ class Trial:
             {"labels": labelled("", {"alertname": name, **labels}), "value": 1}
             for name, labels in self.alerts.items()
         ]
-        look = {"expr": FIRING, "eval_time": f"{self.minute}m", "exp_samples": expected}
+        expr_test = {"expr": FIRING, "eval_time": f"{self.minute}m", "exp_samples": expected}
         series = [{"series": name, "values": values} for name, values in self.series.items()]
         return {
-            "interval": "30s", "input_series": series, "promql_expr_test": [look],
+            "interval": "30s", "input_series": series, "promql_expr_test": [expr_test],
         }  # fmt: skip
 
 
@@ -69,8 +69,8 @@ def _problem(trials: Sequence[Trial], folder: Path) -> str:
         "tests": [trial.as_test() for trial in trials],
     }  # fmt: skip
     write(folder / "test.json", test)
-    ran = run("test", "rules", "test.json", folder=folder)
-    return ran.stdout + ran.stderr if ran.returncode else ""
+    result = run("test", "rules", "test.json", folder=folder)
+    return result.stdout + result.stderr if result.returncode else ""
 
 
 def of_deployment(spec: Spec, series: Mapping[str, str]) -> dict[str, str]:
@@ -89,11 +89,13 @@ def of_deployment(spec: Spec, series: Mapping[str, str]) -> dict[str, str]:
 
 def labelled(series: str, labels: Mapping[str, str]) -> str:
     """Add labels to a series without overwriting existing ones."""
-    name, _brace, own = series.partition("{")
-    own = own.removesuffix("}")
-    kept = set(re.findall(r'(\w+)="', own))
-    more = [f"{key}={json.dumps(value)}" for key, value in labels.items() if key not in kept]
-    return f"{name}{{{','.join([*([own] if own else []), *more])}}}"
+    name, _brace, own_labels = series.partition("{")
+    own_labels = own_labels.removesuffix("}")
+    existing_keys = set(re.findall(r'(\w+)="', own_labels))
+    extra_labels = [
+        f"{key}={json.dumps(value)}" for key, value in labels.items() if key not in existing_keys
+    ]
+    return f"{name}{{{','.join([*([own_labels] if own_labels else []), *extra_labels])}}}"
 
 
 def write(path: Path, content: Mapping[str, Any]) -> None:

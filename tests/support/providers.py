@@ -80,7 +80,7 @@ class StandIn(socketserver.ThreadingTCPServer):
     def url(self) -> str:
         return f"redis://{LOOPBACK}:{self.server_address[1]}"
 
-    def refusal(self, words: Sequence[bytes]) -> str | None:
+    def get_error(self, words: Sequence[bytes]) -> str | None:
         """Return the provider's error for a command, or None if the command is allowed."""
         name, *rest = (word.decode(errors="replace").lower() for word in words[:3])
         self.commands.append(name)
@@ -104,14 +104,16 @@ class StandIn(socketserver.ThreadingTCPServer):
         is_silent = self.hides_settings_silently and _is_config_get(words)
         return is_silent and words[2].decode() not in self.only_settings
 
-    def rewritten(self, reply: bytes) -> bytes:
+    def rewrite_info(self, reply: bytes) -> bytes:
         """Return the reply to INFO with the provider's fields."""
         fields = replies.parse(reply.decode().partition("\r\n")[2].removeprefix("txt:"))
         is_whole = "redis_version" in fields
         if self.only_fields is not None:
             fields = {name: value for name, value in fields.items() if name in self.only_fields}
-        fields |= {name: it for name, it in self.info.items() if is_whole or name in fields}
-        text = "".join(f"{name}:{it}\r\n" for name, it in fields.items() if it is not None).encode()
+        fields |= {name: value for name, value in self.info.items() if is_whole or name in fields}
+        text = "".join(
+            f"{name}:{value}\r\n" for name, value in fields.items() if value is not None
+        ).encode()
         return b"$%d\r\n%s\r\n" % (len(text), text)
 
 
@@ -124,21 +126,21 @@ class _Relay(socketserver.BaseRequestHandler):
         with (
             contextlib.suppress(OSError),
             socket.create_connection((LOOPBACK, self.server.backend)) as real,
-            real.makefile("rb") as answers,
+            real.makefile("rb") as stream,
         ):
             while data := self.request.recv(65536):
                 reader.feed(data)
-                while words := reader.gets():
-                    if error := self.server.refusal(words):
+                while args := reader.gets():
+                    if error := self.server.get_error(args):
                         self.request.sendall(f"-{error}\r\n".encode())
                         continue
-                    if self.server.hides_setting(words):
+                    if self.server.hides_setting(args):
                         self.request.sendall(b"*0\r\n")
                         continue
-                    real.sendall(packed(words))
-                    reply = _reply(answers)
-                    is_info = words[0].upper() == b"INFO" and reply[:1] in b"$="
-                    self.request.sendall(self.server.rewritten(reply) if is_info else reply)
+                    real.sendall(packed(args))
+                    reply = _reply(stream)
+                    is_info = args[0].upper() == b"INFO" and reply[:1] in b"$="
+                    self.request.sendall(self.server.rewrite_info(reply) if is_info else reply)
 
 
 def _is_config_get(words: Sequence[bytes]) -> bool:

@@ -21,32 +21,32 @@ OF_THE_MOMENT = (
 QUEUE = Queue("bull", "mails")
 
 
-def state(link: Link, queue: Queue) -> dict[str, Any]:
+def state(conn: Link, queue: Queue) -> dict[str, Any]:
     """Return all keys of a queue, without time-dependent values."""
-    found = {}
-    for key in texts(link.call("KEYS", queue.key("*"))):
-        kind = link.call("TYPE", key)
+    values = {}
+    for key in texts(conn.call("KEYS", queue.key("*"))):
+        kind = conn.call("TYPE", key)
         part = key.removeprefix(queue.key(""))
         value: Any
         if kind == b"list":
-            ids = texts(link.call("LRANGE", key, 0, -1))
+            ids = texts(conn.call("LRANGE", key, 0, -1))
             value = ["marker" if is_marker(job) else job for job in ids]
         elif kind == b"hash":
-            flat = texts(link.call("HGETALL", key))
+            flat = texts(conn.call("HGETALL", key))
             pairs = zip(flat[::2], flat[1::2], strict=True)
             value = {name: value for name, value in pairs if name not in OF_THE_MOMENT}
         elif kind == b"zset":
-            flat = texts(link.call("ZRANGE", key, 0, -1, "WITHSCORES"))
+            flat = texts(conn.call("ZRANGE", key, 0, -1, "WITHSCORES"))
             value = flat if part == "prioritized" else flat[::2]
         elif kind == b"stream":
-            entries = link.call("XRANGE", key, "-", "+")
+            entries = conn.call("XRANGE", key, "-", "+")
             assert isinstance(entries, tuple)
             events = [texts(fields) for _id, fields in entries]
-            value = [one for one in events if "delay" not in one]  # these contain a timestamp
+            value = [event for event in events if "delay" not in event]  # these contain a timestamp
         else:
-            value = texts((link.call("GET", key),)) or sorted(texts(link.call("SMEMBERS", key)))
-        found[part] = value
-    return {part: _alike(value, queue) for part, value in found.items()}
+            value = texts((conn.call("GET", key),)) or sorted(texts(conn.call("SMEMBERS", key)))
+        values[part] = value
+    return {part: _alike(value, queue) for part, value in values.items()}
 
 
 def _alike(value: Any, queue: Queue) -> Any:
@@ -55,10 +55,10 @@ def _alike(value: Any, queue: Queue) -> Any:
     return ast.literal_eval(re.sub(r'"timestamp":\d+', '"timestamp":0', text))
 
 
-def put_back(link: Link, file: Path) -> int:
-    return restore.restore(link, file, restore.read(file), lambda _back: None).back
+def put_back(conn: Link, file: Path) -> int:
+    return restore.restore(conn, file, restore.read(file), lambda _back: None).back
 
 
-def change(link: Link, action: Any, searched: str, release: int, export: Export) -> None:
-    found = find.select(find.find(link, QUEUE, Search([searched]), lambda _total: None))
-    list(find.change(link, QUEUE, action, found, export, release=release))
+def change(conn: Link, action: Any, searched: str, release: int, export: Export) -> None:
+    selection = find.select(find.find(conn, QUEUE, Search([searched]), lambda _total: None))
+    list(find.change(conn, QUEUE, action, selection, export, release=release))

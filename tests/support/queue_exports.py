@@ -30,40 +30,40 @@ QUEUE, WAIT, SIZE = Queue("bull", "mails"), "bull:mails:wait", 9_000
 FIELDS = {b"name": b"x", b"opts": b"{}", b"timestamp": b"1"}
 
 
-def queues(link, *words, db=""):
+def queues(conn, *args, db=""):
     return sturdis(
-        "queues", *map(str, words), "--target", f"redis://{LOOPBACK}:{link.address.port}{db}"
+        "queues", *map(str, args), "--target", f"redis://{LOOPBACK}:{conn.address.port}{db}"
     )
 
 
-def contents(link):
+def contents(conn):
     """Return all keys that an export is meant to keep, without BullMQ 4's markers."""
-    found = {}
-    for key in link.call("KEYS", "*"):
+    values = {}
+    for key in conn.call("KEYS", "*"):
         if not key.endswith(NOT_SAVED):
-            verb, *rest = READS[kind := link.call("TYPE", key)]
-            value = link.call(verb, key, *rest)
+            command, *rest = READS[kind := conn.call("TYPE", key)]
+            value = conn.call(command, key, *rest)
             if kind == b"hash":
                 value = dict(zip(value[::2], value[1::2], strict=True))
             elif kind == b"list":
                 value = [entry for entry in value if not entry.startswith(b"0:")]
-            found[key] = set(value) if kind == b"set" else value
-    return {key: value for key, value in found.items() if value}
+            values[key] = set(value) if kind == b"set" else value
+    return {key: value for key, value in values.items() if value}
 
 
-def add(link, *ids, queue="mails", timestamp=1, listed=True, **fields):
+def add(conn, *ids, queue="mails", timestamp=1, listed=True, **fields):
     """Add waiting jobs, as BullMQ 6 stores them."""
     base = f"bull:{queue}:"
     values = {"name": "x", "opts": "{}", "timestamp": timestamp} | fields
     flat = [word for pair in values.items() for word in pair]
-    link.call("HSET", base + "meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10000)
-    link.call_all([("HSET", f"{base}{job}", *flat) for job in ids])
+    conn.call("HSET", base + "meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10000)
+    conn.call_all([("HSET", f"{base}{job}", *flat) for job in ids])
     if listed:
-        link.call("LPUSH", base + "wait", *ids)
+        conn.call("LPUSH", base + "wait", *ids)
 
 
-def put_back(link, file, **options):
-    return restore.restore(link, file, restore.read(file), lambda _back: None, **options)
+def put_back(conn, file, **options):
+    return restore.restore(conn, file, restore.read(file), lambda _back: None, **options)
 
 
 class Watched(Link):
@@ -84,11 +84,11 @@ def save(file, ids, **origin):
     return file
 
 
-def waiting(link):
-    return [*map(int, reversed(link.call("LRANGE", WAIT, 0, -1)))]
+def waiting(conn):
+    return [*map(int, reversed(conn.call("LRANGE", WAIT, 0, -1)))]
 
 
-def restore_watched(link, file, after):
-    with Watched(link.address) as watched:
+def restore_watched(conn, file, after):
+    with Watched(conn.address) as watched:
         watched.after = after
         return put_back(watched, file)

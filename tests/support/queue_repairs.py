@@ -21,42 +21,42 @@ QUICK = check.Budget(settle_seconds=0)
 EVERYTHING = Choices("requeue", "release", "restart", "move")
 
 
-def node(link, package, task):
+def node(conn, package, task):
     script = SUPPORT / "checking.mjs"
-    command = [tiers.program("node"), str(script), str(link.address.port), package, task]
+    command = [tiers.program("node"), str(script), str(conn.address.port), package, task]
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
 
 
-def queues(link, *words):
-    return sturdis("queues", *map(str, words), "--target", f"{LOOPBACK}:{link.address.port}")
+def queues(conn, *args):
+    return sturdis("queues", *map(str, args), "--target", f"{LOOPBACK}:{conn.address.port}")
 
 
-def found(link, *names):
-    report = check.check(link, QUICK, names)
+def found(conn, *names):
+    report = check.check(conn, QUICK, names)
     assert report.is_complete
-    return {(one.kind, one.queue.name): one.count for one in report.problems}
+    return {(problem.kind, problem.queue.name): problem.count for problem in report.problems}
 
 
-def fix(link, path, choices=EVERYTHING, meanwhile=lambda: None, names=()):
+def fix(conn, path, choices=EVERYTHING, meanwhile=lambda: None, names=()):
     """Repair, and return how many cases of each kind were fixed."""
-    with check.checking(link, QUICK, names) as checked, Export(path, db=0, reason="repair") as file:
+    with check.checking(conn, QUICK, names) as checked, Export(path, db=0, reason="repair") as file:
         meanwhile()
         outcomes = repair(checked, repair_plan.plan(checked.report.problems, choices), file)
-    return {one.step.problem.kind: one.fixed for one in outcomes}
+    return {outcome.step.problem.kind: outcome.fixed for outcome in outcomes}
 
 
-def undo(link, path):
-    return restore.restore(link, path, restore.read(path), lambda _jobs: None)
+def undo(conn, path):
+    return restore.restore(conn, path, restore.read(path), lambda _jobs: None)
 
 
-def add(link, job, state="wait", base="bull:q", **fields):
+def add(conn, job, state="wait", base="bull:q", **fields):
     """Write a job as BullMQ 6 does. With no state, write it as a leaked job."""
-    link.call("HSET", f"{base}:meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10_000)
-    link.call("SET", f"{base}:id", 100_000)
+    conn.call("HSET", f"{base}:meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10_000)
+    conn.call("SET", f"{base}:id", 100_000)
     options = json.dumps({} if str(job).isdigit() else {"jobId": job})
     values = {"name": "n", "data": "{}", "opts": options, "timestamp": now_ms(), **fields}
-    link.call("HSET", f"{base}:{job}", *(part for pair in values.items() for part in pair))
+    conn.call("HSET", f"{base}:{job}", *(part for pair in values.items() for part in pair))
     if state in ("wait", "paused", "active"):
-        link.call("LPUSH", f"{base}:{state}", job)
+        conn.call("LPUSH", f"{base}:{state}", job)
     elif state:
-        link.call("ZADD", f"{base}:{state}", now_ms(), job)
+        conn.call("ZADD", f"{base}:{state}", now_ms(), job)

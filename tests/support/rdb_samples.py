@@ -12,8 +12,8 @@ COMMANDS = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n*3\r\n$3\r\nSET\r\n$5\r\nafter\r\n
 
 def elements(data: bytes):
     """Return the sorted elements of each key."""
-    found = {}
+    by_key = {}
     for run in salvage(data).runs:
         for record in databases.keys(data, run):
-            found[run.database, record.key] = sorted(values.elements(data, record))
-    return found
+            by_key[run.database, record.key] = sorted(values.elements(data, record))
+    return by_key

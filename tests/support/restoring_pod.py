@@ -39,8 +39,8 @@ class Pod:
 
     @property
     def environ(self) -> dict[str, str]:
-        own = PASSWORDS | {"STURDIS_PASSWORD": PASSWORD}
-        return {"POD_IP": LOOPBACK} | (own if self.spec.access.password_secret else {})
+        passwords = PASSWORDS | {"STURDIS_PASSWORD": PASSWORD}
+        return {"POD_IP": LOOPBACK} | (passwords if self.spec.access.password_secret else {})
 
     @property
     def store(self) -> str:
@@ -53,10 +53,10 @@ class Pod:
         user = "sturdis@" if password else ""
         target = TargetRequest(f"redis://{user}{LOOPBACK}:{self.port}", password)
         notices: queue.SimpleQueue[Notice] = queue.SimpleQueue()
-        stop, own = threading.Event(), {"port": self.archive_port, "every": 0.05}
+        stop, defaults = threading.Event(), {"port": self.archive_port, "every": 0.05}
         run = threading.Thread(
             target=serving.run, args=(target, self.store, notices.put, stop),
-            kwargs=own | options,
+            kwargs=defaults | options,
         )  # fmt: skip
         run.start()
         try:
@@ -65,31 +65,31 @@ class Pod:
             stop.set()
             run.join()
 
-    def start_restoring(self, *words: str) -> subprocess.Popen[str]:
+    def start_restoring(self, *args: str) -> subprocess.Popen[str]:
         """Start the restore script, which runs before or alongside the server."""
         write_script(self.folder, self.spec, self.port)
         paths = ScriptPaths(
             str(self.folder / "data"), str(self.folder / "redis.conf"),
             str(self.folder / "run/users.acl"),
         )  # fmt: skip
-        place = ArchivePlace(LOOPBACK, self.archive_port, ports.free_port())
+        endpoint = ArchivePlace(LOOPBACK, self.archive_port, ports.free_port())
         script = self.folder / "restore.sh"
-        script.write_text(pod_scripts.restore_script(self.spec, place, paths))
-        return self.shell.start(script, *words, environ=self.environ)
+        script.write_text(pod_scripts.restore_script(self.spec, endpoint, paths))
+        return self.shell.start(script, *args, environ=self.environ)
 
-    def restore(self, *words: str) -> str:
+    def restore(self, *args: str) -> str:
         """Run the restore script to completion and return its output."""
-        with self.start_restoring(*words) as process:
+        with self.start_restoring(*args) as process:
             out, err = process.communicate()
             assert process.returncode == 0, out + err
             return out
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Link]:
-        with started(self.shell, self.folder, self.spec, self.environ, self.port) as one:
+        with started(self.shell, self.folder, self.spec, self.environ, self.port) as server:
             password = self.environ.get("REDISCLI_AUTH")
-            with Link(Address(LOOPBACK, one.port, password=password)) as link:
-                yield link
+            with Link(Address(LOOPBACK, server.port, password=password)) as conn:
+                yield conn
 
 
 def next_of(kind: type[Told], notices: queue.SimpleQueue[Notice]) -> Told:

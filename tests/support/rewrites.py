@@ -22,6 +22,6 @@ def rewrite(server: Server, *, killed: bool = False) -> None:
 
 
 def keys(server: Server) -> set[str]:
-    found = server.call("KEYS", "*")
-    assert isinstance(found, tuple)
-    return {key.decode() for key in found if isinstance(key, bytes)}
+    reply = server.call("KEYS", "*")
+    assert isinstance(reply, tuple)
+    return {key.decode() for key in reply if isinstance(key, bytes)}

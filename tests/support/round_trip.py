@@ -91,10 +91,10 @@ def documented_limits(trial):
     return limits
 
 
-def sturdis(*words):
-    command = [preloaded.get_script_directory() / "sturdis", *map(str, words)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+def sturdis(*args):
+    command = [preloaded.get_script_directory() / "sturdis", *map(str, args)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 class ShardingProxy(TcpProxy):
@@ -234,52 +234,52 @@ def application(trial, port):
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as node:
 
-        def call(*words):
-            print(json.dumps(words), file=node.stdin, flush=True)
+        def call(*args):
+            print(json.dumps(args), file=node.stdin, flush=True)
             return json.loads(node.stdout.readline())
 
         yield call
 
 
-def cause_accident(site, app):
-    accident = site.trial.accident
+def cause_accident(backup_env, app):
+    accident = backup_env.trial.accident
     if accident in OF_SOME_JOBS:
         app(accident)
     elif accident in ("restart", "rollback"):
-        site.restart(from_saved=accident == "rollback")
+        backup_env.restart(from_saved=accident == "rollback")
     else:
-        for server in site.servers:
+        for server in backup_env.servers:
             server.call("FLUSHALL")
 
 
-def play(site, app):
+def play(backup_env, app):
     """Run the programs, and yield their queues before each loss and after its restore."""
-    trial = site.trial
+    trial = backup_env.trial
     limits = documented_limits(trial)
 
     def round_trip():
         before = app("observe")
-        cause_accident(site, app)
-        site.notice()
-        site.undo()
+        cause_accident(backup_env, app)
+        backup_env.notice()
+        backup_env.undo()
         return before, app("observe")
 
     if trial.accident == "rollback":
-        site.save()
+        backup_env.save()
     # The first export has the effect of any call so far.
     app("play", 0, BEFORE_BACKUP, [limit for limit in limits if not limit.isidentifier()])
     with ExitStack() as archiver:
-        archiver.enter_context(site.backed_up())
+        archiver.enter_context(backup_env.backed_up())
         for first in range(BEFORE_BACKUP, STEPS, ACT):
             app("play", first, first + ACT, limits)
             if trial.twist == "wide flow" and first + ACT == STEPS:
                 app("wideFlow", STEPS, limits)
-            site.catch_up()
+            backup_env.catch_up()
             if first == BEFORE_BACKUP and trial.twist == "twice":
                 yield round_trip()
             if first == BEFORE_BACKUP and trial.twist == "new archiver":
                 archiver.close()
-                archiver.enter_context(site.backed_up())
+                archiver.enter_context(backup_env.backed_up())
         yield round_trip()
 
 
@@ -305,19 +305,19 @@ def run(trial, programs):
         name = f"p{number // 2 if trial.twist == 'databases' else number}"
         definitions.append({"name": name, "seed": program.seed, "steps": program.steps, "db": db})
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        site = SITES[trial.backup](trial, Path(folder), stack)
-        app = stack.enter_context(application(trial, site.port))
+        backup_env = SITES[trial.backup](trial, Path(folder), stack)
+        app = stack.enter_context(application(trial, backup_env.port))
         app("open", definitions)
-        trips = [*play(site, app)]
+        trips = [*play(backup_env, app)]
         calls = app("calls")
     failures, jobs = [], 0
     for number, program in enumerate(programs):
-        wrong = []
+        mismatches = []
         for before, after in trips:
-            wrong += differences(trial, before[number], after[number])
+            mismatches += differences(trial, before[number], after[number])
             jobs += sum(name.startswith("job ") for queue in before[number] for name in queue)
-        if wrong:
-            failures.append(Failure(program, calls[number], wrong))
+        if mismatches:
+            failures.append(Failure(program, calls[number], mismatches))
     return failures, jobs
 
 

@@ -58,9 +58,9 @@ def with_preloaded_sturdis() -> dict[str, str]:
 
 def type_line(line: str) -> str:
     """Run a printed command without its trailing explanation, and return the output."""
-    typed = ["sh", "-c", line.strip().partition("    ")[0]]
+    command = ["sh", "-c", line.strip().partition("    ")[0]]
     return subprocess.run(
-        typed, check=True, stdout=subprocess.PIPE, text=True, env=with_preloaded_sturdis()
+        command, check=True, stdout=subprocess.PIPE, text=True, env=with_preloaded_sturdis()
     ).stdout
 
 
@@ -107,13 +107,13 @@ class Up:
         self.process.send_signal(number)
         return self.process.wait()
 
-    def cli(self, *words: str) -> str:
+    def cli(self, *args: str) -> str:
         """Send a command, and return the reply as `sturdis cli` would print it to a pipe.
 
         The command is sent from this process to avoid starting Python each time.
         """
-        with Link(address.parse(self.url)) as link:
-            reply = link.call(*words)
+        with Link(address.parse(self.url)) as conn:
+            reply = conn.call(*args)
         assert not isinstance(reply, ErrorReply), reply
         return bare(reply).decode(errors="surrogateescape").replace("\r\n", "\n")
 
@@ -152,15 +152,15 @@ def commands_in(advice: str) -> list[str]:
     return re.findall(r"(?m)^ +((?:\S*sturdis|mkdir|cp|mv|test|cd) .*)$", advice)
 
 
-def error_code(answer: subprocess.CompletedProcess[str]) -> str:
+def error_code(result: subprocess.CompletedProcess[str]) -> str:
     """Return a failed command's error code, asserting that it printed a reason and a fix.
 
     Warnings and progress messages before the error are ignored.
     """
     before = ("sturdis: loading", "Server: ")
-    lines = re.sub(r"(?m)^warning: .*\n(?:  .*\n)*", "", answer.stderr).splitlines()
+    lines = re.sub(r"(?m)^warning: .*\n(?:  .*\n)*", "", result.stderr).splitlines()
     head, *rest = (line for line in lines if not line.startswith(before))
-    assert any(line.startswith("  Reason: ") for line in rest), answer.stderr
-    assert any(line.startswith("  Fix:") for line in rest), answer.stderr
-    assert "Traceback" not in answer.stderr
+    assert any(line.startswith("  Reason: ") for line in rest), result.stderr
+    assert any(line.startswith("  Fix:") for line in rest), result.stderr
+    assert "Traceback" not in result.stderr
     return head.removeprefix("error[").split("]")[0]

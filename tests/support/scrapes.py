@@ -27,9 +27,9 @@ class Scraped:
     kinds: Mapping[str, str]
     values: Mapping[tuple[str, Labels], float]
 
-    def labelled(self, name: str) -> set[Labels]:
+    def get_label_sets(self, name: str) -> set[Labels]:
         """Return all label sets of a metric."""
-        return {labels for one, labels in self.values if one == name}
+        return {labels for metric, labels in self.values if metric == name}
 
     def value(self, name: str, **labels: str) -> float:
         """Return the value of the sample with this name and these labels."""
@@ -37,10 +37,10 @@ class Scraped:
 
     def states(self, **queue: str) -> dict[str, float]:
         """Return a queue's job counts by state."""
-        found = ((dict(labels), value) for (name, labels), value in self.values.items()
+        samples = ((dict(labels), value) for (name, labels), value in self.values.items()
                  if name == "bullmq_job_count")  # fmt: skip
         return {
-            labels["state"]: value for labels, value in found if labels.items() >= queue.items()
+            labels["state"]: value for labels, value in samples if labels.items() >= queue.items()
         }
 
 
@@ -94,7 +94,7 @@ def assert_new_exporter_is_never_refused(admin: Link, port: int, **environ: str)
     assert b"NOPERM" not in admin.call("INFO", "errorstats")
     assert b"cmdstat_command|info:" in admin.call("INFO", "commandstats")
     has_commandlog = admin.call("COMMAND", "INFO", "COMMANDLOG") != (None,)
-    assert bool(scraped.labelled("redis_commandlog_slow_length")) == has_commandlog
+    assert bool(scraped.get_label_sets("redis_commandlog_slow_length")) == has_commandlog
 
 
 def _serves(url: str) -> bool:

@@ -32,23 +32,23 @@ class Deployment:
 
     @property
     def sentinels(self) -> Sentinels:
-        told = self.up.ready["sentinels"]
-        ports = (int(at.rpartition(":")[2]) for at in told["addresses"])
-        return Sentinels(told["master_name"], tuple(Address(LOOPBACK, port) for port in ports))
+        details = self.up.ready["sentinels"]
+        ports = (int(address.rpartition(":")[2]) for address in details["addresses"])
+        return Sentinels(details["master_name"], tuple(Address(LOOPBACK, port) for port in ports))
 
-    def call(self, *words: str | int, at: Address | None = None) -> str:
-        with Link(at or self.master) as link:
-            return replies.text(link.call(*words))
+    def call(self, *args: str | int, at: Address | None = None) -> str:
+        with Link(at or self.master) as conn:
+            return replies.text(conn.call(*args))
 
     def info(self, section: str, at: Address | None = None) -> dict[str, str]:
         return replies.parse(self.call("INFO", section, at=at))
 
     def wait_for_replicas(self, count: int) -> None:
         """Return when that many replicas have all that the master has."""
-        with Link(self.master, reply_seconds=None) as link:
+        with Link(self.master, reply_seconds=None) as conn:
             # WAIT covers the stream up to the last write of its own connection.
-            link.call("PUBLISH", "replicated", "")
-            assert link.call("WAIT", count, 0) >= count
+            conn.call("PUBLISH", "replicated", "")
+            assert conn.call("WAIT", count, 0) >= count
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the master."""
@@ -77,8 +77,11 @@ def sentinel(folder: Path, *lines: str, **masters: int) -> Iterator[Server]:
     """Run one sentinel without Sturdis, for the masters at these ports; `lines` are its own."""
     folder.mkdir()
     port, conf = ports.free_port(), folder / "sentinel.conf"
-    watched = (f"sentinel monitor {name} {LOOPBACK} {at} 1" for name, at in masters.items())
-    conf.write_text("\n".join((f"port {port}", f"bind {LOOPBACK}", *watched, *lines, "")))
+    monitors = (
+        f"sentinel monitor {name} {LOOPBACK} {master_port} 1"
+        for name, master_port in masters.items()
+    )
+    conf.write_text("\n".join((f"port {port}", f"bind {LOOPBACK}", *monitors, *lines, "")))
     command = [binaries.find_embedded(), conf, "--sentinel"]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as process:
         try:

@@ -43,13 +43,13 @@ def wait_until(
     deadline = time.monotonic() + seconds
     pause = every or POLL_SECONDS
     while True:
-        asked = time.monotonic()
+        polled_at = time.monotonic()
         if holds():
             return
         now = time.monotonic()
         assert now < deadline, f"not within {seconds:.0f}s: {what}"
         # Poll expensive conditions less often, to avoid overloading a busy machine.
-        time.sleep(max(pause, min(2 * (now - asked), LONGEST_REST_SECONDS)))
+        time.sleep(max(pause, min(2 * (now - polled_at), LONGEST_REST_SECONDS)))
         if every is None:
             pause = min(pause * 1.1, LONGEST_POLL_SECONDS)
 
@@ -62,15 +62,15 @@ class Server:
     process: subprocess.Popen[bytes]
     has_append_only_file: bool = False
 
-    def call(self, *words: str | bytes | int) -> Reply:
+    def call(self, *args: str | bytes | int) -> Reply:
         """Send one command and return its reply."""
-        (reply,) = self.call_all([words])
+        (reply,) = self.call_all([args])
         return reply
 
     def call_all(self, commands: Iterable[Command]) -> tuple[Reply, ...]:
         """Pipeline commands and return their replies, which must be small."""
-        with Link(Address(LOOPBACK, self.port), reply_seconds=PATIENCE) as link:
-            return link.call_all([*commands])
+        with Link(Address(LOOPBACK, self.port), reply_seconds=PATIENCE) as conn:
+            return conn.call_all([*commands])
 
     def info(self, section: str) -> dict[str, str]:
         """Return the fields of one INFO section."""
@@ -92,9 +92,9 @@ class Server:
         # The test may have frozen the server, or be shutting it down.
         with (
             contextlib.suppress(SturdisError),
-            Link(Address(LOOPBACK, self.port), reply_seconds=FROZEN_SECONDS) as link,
+            Link(Address(LOOPBACK, self.port), reply_seconds=FROZEN_SECONDS) as conn,
         ):
-            wait_until_written(link)
+            wait_until_written(conn)
 
 
 @contextlib.contextmanager
@@ -135,7 +135,7 @@ def start_server(
             process.kill()
 
 
-def wait_until_written(link: Link) -> None:
+def wait_until_written(conn: Link) -> None:
     """Return once the append-only file has every acknowledged write, so that a kill loses none.
 
     With `everysec`, a server holds writes in memory for up to 2 seconds while an fsync runs.
@@ -143,7 +143,7 @@ def wait_until_written(link: Link) -> None:
     """
 
     def has_pending_writes() -> bool:
-        fields = info(link, "persistence")
+        fields = info(conn, "persistence")
         if isinstance(fields, Unseen) or fields.get("aof_last_write_status") == "err":
             return False
         return fields.get("aof_buffer_length", "0") != "0"

@@ -46,11 +46,11 @@ class Shell:
     path: str
 
     def start(
-        self, script: Path, *words: str, environ: Mapping[str, str] | None = None
+        self, script: Path, *args: str, environ: Mapping[str, str] | None = None
     ) -> subprocess.Popen[str]:
         """Start a script with no environment but PATH and `environ`."""
         return subprocess.Popen(
-            [*self.command, str(script), *words],
+            [*self.command, str(script), *args],
             env={"PATH": self.path} | dict(environ or {}),
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -58,10 +58,10 @@ class Shell:
         )
 
     def run(
-        self, script: Path, *words: str, environ: Mapping[str, str] | None = None
+        self, script: Path, *args: str, environ: Mapping[str, str] | None = None
     ) -> subprocess.CompletedProcess[str]:
         """Run a script to completion."""
-        with self.start(script, *words, environ=environ) as process:
+        with self.start(script, *args, environ=environ) as process:
             out, err = process.communicate()
             return subprocess.CompletedProcess(process.args, process.returncode, out, err)
 
@@ -78,13 +78,13 @@ def shell(name: str, server: str, folder: Path, *, client: bool = False) -> Shel
     programs.mkdir()
     busybox = shutil.which("busybox") if name == "busybox" else None
     for tool in TOOLS:
-        found = busybox or os.path.realpath(shutil.which(tool) or tool)
-        (tools / tool).symlink_to(found)
+        binary = busybox or os.path.realpath(shutil.which(tool) or tool)
+        (tools / tool).symlink_to(binary)
     _link_programs(server, programs)
     if client:
         _link_client(server, programs)
-    itself = (busybox, "sh") if busybox else (shutil.which(name) or name,)
-    return Shell(itself, f"{programs}:{tools}")
+    command = (busybox, "sh") if busybox else (shutil.which(name) or name,)
+    return Shell(command, f"{programs}:{tools}")
 
 
 def add_tools(shell: Shell, names: tuple[str, ...]) -> None:
@@ -103,18 +103,18 @@ def _link_programs(server: str, programs: Path) -> None:
             (programs / f"valkey-{part}").symlink_to(server)
         return
     for part in ("server", "check-aof", "check-rdb"):
-        beside = Path(server).with_name(f"redis-{part}")
+        binary = Path(server).with_name(f"redis-{part}")
         program = programs / f"redis-{part}"
-        program.write_text(f'#!/bin/sh\nexec {beside} "$@"\n')
+        program.write_text(f'#!/bin/sh\nexec {binary} "$@"\n')
         program.chmod(0o755)
 
 
 def _link_client(server: str, programs: Path) -> None:
-    beside = Path(server).with_name("redis-cli")
+    binary = Path(server).with_name("redis-cli")
     if binaries.inspect(server).product == "valkey":
         valkeys = (Path(row.server).with_name("valkey-cli") for row in matrix.ROWS)
-        beside = next((path for path in valkeys if path.exists()), beside)
-    name = "redis-cli" if beside.name == "redis-cli" else "valkey-cli"
+        binary = next((path for path in valkeys if path.exists()), binary)
+    name = "redis-cli" if binary.name == "redis-cli" else "valkey-cli"
     program = programs / name
-    program.write_text(f'#!/bin/sh\nexec {beside} "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec {binary} "$@"\n')
     program.chmod(0o755)

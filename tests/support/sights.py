@@ -25,7 +25,7 @@ VOLUME = "pvc-7"
 def node(name: str = "node1", ready: str = "True", *, taints: tuple[str, ...] = ()) -> Manifest:
     """Give a node; `ready` is True, False or Unknown."""
     reason = {"Unknown": "NodeStatusUnknown", "False": "KubeletNotReady"}.get(ready, "KubeletReady")
-    told = {
+    condition = {
         "type": "Ready",
         "status": ready,
         "reason": reason,
@@ -36,7 +36,7 @@ def node(name: str = "node1", ready: str = "True", *, taints: tuple[str, ...] = 
     return {
         "metadata": {"name": name},
         "spec": {"taints": [{"key": key, "effect": "NoExecute"} for key in taints]},
-        "status": {"conditions": [told]},
+        "status": {"conditions": [condition]},
     }
 
 
@@ -47,15 +47,15 @@ def container(name: str = "redis", **status: Any) -> Manifest:
 
 
 def running(*containers: Manifest) -> Manifest:
-    found = pod(SPEC)
-    found["spec"]["containers"] = [
+    live_pod = pod(SPEC)
+    live_pod["spec"]["containers"] = [
         {"name": "redis", "resources": {"limits": {"memory": "1Gi"}}},
         {"name": "redis-exporter"},
     ]
-    found["status"]["containerStatuses"] = list(
+    live_pod["status"]["containerStatuses"] = list(
         containers or (container(), container("redis-exporter"))
     )
-    return found
+    return live_pod
 
 
 def scene(**changes: Any) -> DeploymentState:
@@ -66,8 +66,8 @@ def scene(**changes: Any) -> DeploymentState:
         "spec": {"replicas": 1},
         "status": {"observedGeneration": 2, "updateRevision": "redis-1"},
     }
-    given: dict[str, Any] = {"stateful_set": stateful_set, "pod": running(), "claim": bound}
-    return DeploymentState(**given | changes)
+    defaults: dict[str, Any] = {"stateful_set": stateful_set, "pod": running(), "claim": bound}
+    return DeploymentState(**defaults | changes)
 
 
 HEALTHY = DeploymentFacts(
@@ -90,10 +90,10 @@ def with_scene(**changes: Any) -> DeploymentFacts:
     return seen(state=scene(**changes))
 
 
-def ids(sight: DeploymentFacts) -> list[str]:
-    return [one.id for one in run.judge(SPEC, sight).found]
+def ids(facts: DeploymentFacts) -> list[str]:
+    return [diagnosis.id for diagnosis in run.judge(SPEC, facts).found]
 
 
-def only(sight: DeploymentFacts) -> Diagnosis:
-    (found,) = run.judge(SPEC, sight).found
-    return found
+def only(facts: DeploymentFacts) -> Diagnosis:
+    (diagnosis,) = run.judge(SPEC, facts).found
+    return diagnosis

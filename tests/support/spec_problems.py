@@ -8,8 +8,8 @@ from sturdis.model.spec import file
 
 def problems(text: str) -> str:
     """Return the validation errors for `text`, one per line."""
-    with pytest.raises(SpecError) as refusal:
+    with pytest.raises(SpecError) as exc_info:
         file.parse(text, source="x.yaml")
-    assert refusal.value.code == "spec.invalid"
-    assert refusal.value.exit_status == 2
-    return refusal.value.why
+    assert exc_info.value.code == "spec.invalid"
+    assert exc_info.value.exit_status == 2
+    return exc_info.value.why

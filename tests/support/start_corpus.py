@@ -296,8 +296,8 @@ def with_base(content: bytes, name: str = BASE) -> dict[str, bytes]:
 
 def forged(content: bytes) -> bytes:
     """Append a fake RDB end marker and a valid checksum."""
-    whole = content + b"#\xff"
-    return whole + crc64(whole).to_bytes(8, "little")
+    body = content + b"#\xff"
+    return body + crc64(body).to_bytes(8, "little")
 
 
 BASES = [

@@ -24,8 +24,8 @@ def write(folder: Path, files: Files) -> None:
 
 
 def contents(folder: Path) -> Files:
-    found = (path for path in folder.rglob("*") if path.is_file() and path.name != LOCK)
-    return {str(path.relative_to(folder)): path.read_bytes() for path in found}
+    paths = (path for path in folder.rglob("*") if path.is_file() and path.name != LOCK)
+    return {str(path.relative_to(folder)): path.read_bytes() for path in paths}
 
 
 def run(shell: Shell, data: Path) -> subprocess.CompletedProcess[str]:
@@ -37,13 +37,13 @@ def run(shell: Shell, data: Path) -> subprocess.CompletedProcess[str]:
     return shell.run(script)
 
 
-def code(answer: subprocess.CompletedProcess[str]) -> str:
+def code(result: subprocess.CompletedProcess[str]) -> str:
     """Return the script's error code, or an empty string if the server started."""
-    if answer.returncode == SERVER_REFUSED_CONF:
-        assert "error[" not in answer.stderr
-        assert "/missing/redis.conf" in answer.stdout + answer.stderr, answer
+    if result.returncode == SERVER_REFUSED_CONF:
+        assert "error[" not in result.stderr
+        assert "/missing/redis.conf" in result.stdout + result.stderr, result
         return ""
-    match = re.fullmatch(r"error\[(.*)\]: .+\nwhy: .+\ndo:  .+\n", answer.stderr)
-    assert match, answer
-    assert answer.returncode == FAMILIES[match[1].partition(".")[0]].exit_status
+    match = re.fullmatch(r"error\[(.*)\]: .+\nwhy: .+\ndo:  .+\n", result.stderr)
+    assert match, result
+    assert result.returncode == FAMILIES[match[1].partition(".")[0]].exit_status
     return match[1]

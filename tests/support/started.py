@@ -45,9 +45,9 @@ def write_script(folder: Path, spec: Spec, port: int) -> Path:
     (folder / "run").mkdir(exist_ok=True)
     conf, script = folder / "redis.conf", folder / "start.sh"
     archived = spec.archive.store is not None
-    place = ServerSetup(folder=str(folder / "data"), bind=LOOPBACK, port=port, archived=archived)
+    setup = ServerSetup(folder=str(folder / "data"), bind=LOOPBACK, port=port, archived=archived)
     # A server writes its title over its environment, which a test looks at.
-    conf.write_text(f"{redis_conf.redis_conf(spec, place)}set-proc-title no\n")
+    conf.write_text(f"{redis_conf.redis_conf(spec, setup)}set-proc-title no\n")
     paths = ScriptPaths(str(folder / "data"), str(conf), str(folder / "run/users.acl"))
     script.write_text(pod_scripts.start_script(spec, paths))
     return script
@@ -66,11 +66,11 @@ def started(
     script = write_script(folder, spec, port)
     with shell.start(script, environ=environ) as process:
         try:
-            one = Started(process, port, folder)
+            server = Started(process, port, folder)
             wait_until(lambda: answers(port, process, ""), "an answer")
-            with Link(one.address(password=(environ or {}).get("REDISCLI_AUTH", ""))) as link:
-                wait_until(lambda: link.call("PING") == b"PONG", "its data")
-            yield one
+            with Link(server.address(password=(environ or {}).get("REDISCLI_AUTH", ""))) as conn:
+                wait_until(lambda: conn.call("PING") == b"PONG", "its data")
+            yield server
         finally:
             process.terminate()
             process.communicate()

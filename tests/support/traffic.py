@@ -108,8 +108,8 @@ def _is_rerun_by_server(entry, accident):
     """Return whether a job is unfinished in the snapshot of a rollback, and had run since."""
     if not (accident and accident.snapshot and entry.ends):
         return False
-    began, finished = accident.snapshot
-    return entry.sent <= finished and began <= entry.ends[0] <= accident.ended
+    started_at, finished = accident.snapshot
+    return entry.sent <= finished and started_at <= entry.ends[0] <= accident.ended
 
 
 class Site:
@@ -176,27 +176,27 @@ class Site:
 
     def save(self):
         """Take the snapshot that a rollback returns to."""
-        began = clock.now_ms()
+        started_at = clock.now_ms()
         self.server.call("SAVE")
-        self._snapshot = (began, clock.now_ms())
+        self._snapshot = (started_at, clock.now_ms())
 
     def cause(self, kind, queue="reminders"):
         """Cause one of `ACCIDENTS`; an obliterate and a drain hit only `queue`."""
         if kind in ("rollback", "empty restart"):
             self.server.process.kill()
-            began = clock.now_ms()
+            started_at = clock.now_ms()
             self.server.process.wait()
             if kind == "empty restart":
                 (self._folder / "live/dump.rdb").unlink(missing_ok=True)
             self.server = self._serve(self.server.port)
             snapshot = self._snapshot if kind == "rollback" else None
-            return Accident(kind, began, clock.now_ms(), snapshot)
-        began = clock.now_ms()
+            return Accident(kind, started_at, clock.now_ms(), snapshot)
+        started_at = clock.now_ms()
         if kind == "flush":
             self.server.call("FLUSHALL")
         else:
             self.app(kind, queue)
-        return Accident(kind, began, clock.now_ms())
+        return Accident(kind, started_at, clock.now_ms())
 
     def status(self):
         """Return what `archive status` prints."""
@@ -219,7 +219,7 @@ class Site:
 
 
 @contextmanager
-def site(package="bullmq"):
+def backup_env(package="bullmq"):
     """Yield a `Site` whose archiver is not started yet."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         yield Site(stack, Path(folder), package)
@@ -227,10 +227,10 @@ def site(package="bullmq"):
 
 def sturdis_json(*arguments):
     command = [*STURDIS, *arguments, "--json"]
-    answer = subprocess.run(command, capture_output=True, text=True, check=False, timeout=PATIENCE)
-    assert answer.stdout, answer.stderr
-    return json.loads(answer.stdout)
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=PATIENCE)
+    assert result.stdout, result.stderr
+    return json.loads(result.stdout)
 
 
-def _epoch_ms(shown):
-    return round(1000 * datetime.fromisoformat(shown).timestamp())
+def _epoch_ms(timestamp):
+    return round(1000 * datetime.fromisoformat(timestamp).timestamp())

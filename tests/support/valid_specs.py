@@ -79,11 +79,11 @@ DIFFERING = st.fixed_dictionaries(
 @st.composite
 def files(draw: st.DrawFn) -> SpecFile:
     """Draw a whole sturdis.yaml, as it is read."""
-    said: dict[str, Any] = draw(DIFFERING)
-    said |= draw(st.fixed_dictionaries({}, optional={"name": NAMES, "namespace": LABELS}))
-    said.setdefault("storage", {"size": "20Gi"})
-    said["gitops"] = {"repoURL": "ssh://git.local/app.git"}
+    config: dict[str, Any] = draw(DIFFERING)
+    config |= draw(st.fixed_dictionaries({}, optional={"name": NAMES, "namespace": LABELS}))
+    config.setdefault("storage", {"size": "20Gi"})
+    config["gitops"] = {"repoURL": "ssh://git.local/app.git"}
     if draw(st.booleans()):
-        said["environments"] = draw(st.dictionaries(LABELS, DIFFERING, min_size=1, max_size=3))
-        said["gitops"]["environment"] = next(iter(said["environments"]))
-    return file.read(json.dumps(said, ensure_ascii=False), source="sturdis.yaml")
+        config["environments"] = draw(st.dictionaries(LABELS, DIFFERING, min_size=1, max_size=3))
+        config["gitops"]["environment"] = next(iter(config["environments"]))
+    return file.read(json.dumps(config, ensure_ascii=False), source="sturdis.yaml")

@@ -40,17 +40,17 @@ def without_unavailable(expected: dict[str, str]) -> dict[str, str]:
 
 
 def verdicts(*arguments: str, **options: Any) -> tuple[int, dict[str, str]]:
-    answer = sturdis("verify", "--json", *arguments, **options)
-    assert answer.stderr == ""
-    report = json.loads(answer.stdout)
-    return answer.returncode, {one["id"]: one["verdict"] for one in report["checks"]}
+    result = sturdis("verify", "--json", *arguments, **options)
+    assert result.stderr == ""
+    report = json.loads(result.stdout)
+    return result.returncode, {finding["id"]: finding["verdict"] for finding in report["checks"]}
 
 
 def not_passed(*arguments: str, **options: Any) -> tuple[int, dict[str, str]]:
-    status, found = verdicts(*arguments, **options)
+    status, by_check = verdicts(*arguments, **options)
     return status, {
         check: verdict
-        for check, verdict in found.items()
+        for check, verdict in by_check.items()
         if verdict != "pass" and check not in NOT_SHOWN_HERE
     }
 
@@ -65,7 +65,7 @@ def troubles(port: int, *, spec: Spec, user: str | None = None) -> dict[str, str
     target = RedisTarget(address)
     report = checks.check(spec, target.observe())
     return {
-        one.check: one.verdict.value
-        for one in report.findings
-        if one.verdict.value != "pass" and one.check not in MADE_HERE | NOT_SHOWN_HERE
+        finding.check: finding.verdict.value
+        for finding in report.findings
+        if finding.verdict.value != "pass" and finding.check not in MADE_HERE | NOT_SHOWN_HERE
     }

@@ -30,7 +30,7 @@ class Hook(ThreadingHTTPServer):
 
     @property
     def notices(self) -> list[dict]:
-        return [one for body in self.bodies for one in json.loads(body)["notices"]]
+        return [notice for body in self.bodies for notice in json.loads(body)["notices"]]
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -43,13 +43,13 @@ class _Handler(BaseHTTPRequestHandler):
             self.server.paths.append(self.path)
             self.server.logins.append(self.headers["Authorization"])
             self.server.headers.append(self.headers)
-        self._answer(self.server.status, self.server.answer)
+        self._respond(self.server.status, self.server.answer)
 
     def do_GET(self) -> None:
         self.server.beats += 1
-        self._answer(200, self.server.answer)
+        self._respond(200, self.server.answer)
 
-    def _answer(self, status: int, body: bytes = b"") -> None:
+    def _respond(self, status: int, body: bytes = b"") -> None:
         self.send_response(status)
         self.send_header("Location", self.server.url)
         self.send_header("Content-Length", str(len(body)))
@@ -98,16 +98,16 @@ end
 """
 
 
-def fill(link: Link, queue: str, jobs: int) -> None:
+def fill(conn: Link, queue: str, jobs: int) -> None:
     """Make a queue without workers, in which half of the jobs wait and half have completed."""
-    link.call_all(waiting(queue, 1))
-    link.call("EVAL", FILL, 1, f"bull:{queue}:", jobs, clock.now_ms() - 3_600_000)
+    conn.call_all(waiting(queue, 1))
+    conn.call("EVAL", FILL, 1, f"bull:{queue}:", jobs, clock.now_ms() - 3_600_000)
 
 
-def idle(link: Link, queue: str, jobs: int) -> None:
+def idle(conn: Link, queue: str, jobs: int) -> None:
     """Create a queue with `jobs` completed jobs and no waiting jobs."""
-    fill(link, queue, 2 * jobs)
-    link.call("EVAL", DROP_WAITING, 1, f"bull:{queue}:")
+    fill(conn, queue, 2 * jobs)
+    conn.call("EVAL", DROP_WAITING, 1, f"bull:{queue}:")
 
 
 DROP_WAITING = """
@@ -130,6 +130,6 @@ end
 """
 
 
-def run_jobs(link: Link, queue: str, jobs: int, name: str = "mail", end: str = "completed") -> None:
+def run_jobs(conn: Link, queue: str, jobs: int, name: str = "mail", end: str = "completed") -> None:
     """Write the events of jobs that end at once and are removed: a stand-in for BullMQ."""
-    link.call("EVAL", RUN, 1, f"bull:{queue}:", jobs, name, end)
+    conn.call("EVAL", RUN, 1, f"bull:{queue}:", jobs, name, end)

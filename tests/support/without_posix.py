@@ -37,10 +37,10 @@ def hide(module, names):
     module.__getattr__ = find
 
 
-def guarded_import(name, *more, real=builtins.__import__, **named):
+def guarded_import(name, *args, real=builtins.__import__, **kwargs):
     if name in MODULES and is_asked_by_sturdis():
         raise ModuleNotFoundError(name)
-    return real(name, *more, **named)
+    return real(name, *args, **kwargs)
 
 
 if __name__ == "__main__":

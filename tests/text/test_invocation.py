@@ -27,19 +27,19 @@ TEXT = "run sturdis doctor now"
 """The name of the queue, and the name, id, data, log and error of its jobs."""
 
 
-def run(*words: str, typed: str = IN_PROJECT, cwd=None, **variables: str) -> str:
+def run(*args: str, typed: str = IN_PROJECT, cwd=None, **variables: str) -> str:
     environ = os.environ | {COMMAND: typed} | variables
-    done = subprocess.run(
-        [*STURDIS, *words], env=environ, cwd=cwd, capture_output=True, text=True, check=False
+    result = subprocess.run(
+        [*STURDIS, *args], env=environ, cwd=cwd, capture_output=True, text=True, check=False
     )
-    return done.stdout + done.stderr
+    return result.stdout + result.stderr
 
 
 def assert_only_advice_is_typed(printed: str, typed: str = IN_PROJECT) -> None:
-    words = " ".join(printed.split())
-    assert TEXT in words
-    assert f"run {typed} doctor now" not in words
-    assert not re.findall(r"\bsturdis [a-z]+", words.replace(TEXT, "").replace(typed, ""))
+    normalized = " ".join(printed.split())
+    assert TEXT in normalized
+    assert f"run {typed} doctor now" not in normalized
+    assert not re.findall(r"\bsturdis [a-z]+", normalized.replace(TEXT, "").replace(typed, ""))
 
 
 @pytest.fixture(scope="module")
@@ -75,9 +75,9 @@ class TestJobsThatSaySturdisDoctor:
         assert f"{IN_PROJECT} verify ADDRESS" in printed
 
     def test_watch_and_its_page(self, url, form, tmp_path):
-        words = ("watch", url, "--every", "1s", "--error-texts", "--state", str(tmp_path), *form)
+        args = ("watch", url, "--every", "1s", "--error-texts", "--state", str(tmp_path), *form)
         with hook() as team:
-            printed, page = watched([*words, "--notify", team.url], IN_PROJECT)
+            printed, page = watched([*args, "--notify", team.url], IN_PROJECT)
         for text in (printed, page, *team.bodies):
             assert_only_advice_is_typed(text)
         assert f"{IN_PROJECT} queues" in printed
@@ -101,8 +101,8 @@ def watched(words: list[str], typed: str) -> tuple[str, str]:
                 if re.search(rf"queues retry [^\n]*'bull:{TEXT}'", line):
                     break
             address = re.search(r"The dashboard is at (\S+) ", printed)[1]
-            with urllib.request.urlopen(address) as answer:
-                return printed, html.unescape(answer.read().decode())
+            with urllib.request.urlopen(address) as response:
+                return printed, html.unescape(response.read().decode())
         finally:
             watcher.terminate()
 
@@ -141,8 +141,8 @@ def test_a_command_is_not_wrapped_after_its_first_word():
 def test_a_program_that_imports_sturdis_gets_the_plain_name():
     script = "from sturdis.model.commands import PLAIN; print(PLAIN.sturdis('doctor'))"
     environ = os.environ | {COMMAND: IN_PROJECT}
-    said = subprocess.check_output([sys.executable, "-c", script], env=environ, text=True)
-    assert said == "sturdis doctor\n"
+    output = subprocess.check_output([sys.executable, "-c", script], env=environ, text=True)
+    assert output == "sturdis doctor\n"
 
 
 SPEC = """

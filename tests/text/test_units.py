@@ -93,9 +93,9 @@ def test_invalid_quantity_gets_a_suggestion(written, told):
 def test_huge_quantity_gets_a_short_error():
     with pytest.raises(
         ValueError, match=r"^.{60} is not a valid size. Use a value such as"
-    ) as refusal:
+    ) as exc_info:
         units.parse_bytes("9" * 1_000_000)
-    assert len(str(refusal.value)) < 120
+    assert len(str(exc_info.value)) < 120
 
 
 @given(st.integers(min_value=0, max_value=2**63 - 1))
@@ -115,10 +115,10 @@ def test_the_schema_pattern_and_the_parser_agree(text):
 
 @given(st.integers(min_value=0, max_value=2**62))
 def test_the_human_form_is_within_a_tenth_of_its_unit(count):
-    shown = units.rounded_quantity(count)
-    unit = re.sub(r"[\d.]", "", shown)
+    formatted = units.rounded_quantity(count)
+    unit = re.sub(r"[\d.]", "", formatted)
     step = {"B": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50}[unit]
-    assert abs(float(shown.removesuffix(unit)) * step - count) <= 0.05 * step + 1
+    assert abs(float(formatted.removesuffix(unit)) * step - count) <= 0.05 * step + 1
 
 
 @pytest.mark.parametrize(

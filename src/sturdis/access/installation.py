@@ -35,11 +35,11 @@ def _path_of_new_terminal() -> str:
 
 def _own_script() -> str | None:
     """Return the absolute path of the `sturdis` that is running; None under `python -m`."""
-    started = Path(sys.argv[0])
-    if started.stem not in {"sturdis", "kubectl-sturdis"}:
+    script_path = Path(sys.argv[0])
+    if script_path.stem not in {"sturdis", "kubectl-sturdis"}:
         return None
     try:
-        return shutil.which("sturdis", path=started.absolute().parent)
+        return shutil.which("sturdis", path=script_path.absolute().parent)
     except OSError:  # the current directory is deleted
         return None
 

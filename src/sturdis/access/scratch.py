@@ -80,8 +80,8 @@ def serving(
         try:
             meanwhile()
             address = _address(socket, settings)
-            with _connected(process, folder, address) as link:
-                yield Serving(link, address)
+            with _connected(process, folder, address) as conn:
+                yield Serving(conn, address)
         except TargetError as error:  # It may load its data, and crash later.
             raise EndedError(last_words(folder).strip() or error.why) from error
         finally:
@@ -112,18 +112,18 @@ def _address(socket: Path, settings: Sequence[str]) -> Address:
 def _connected(process: ServerProcess, folder: Path, address: Address) -> Iterator[Link]:
     pause, waiting = INTERVAL, threading.Event()
     while True:
-        if (link := _link(address)) is not None:
-            reply = link.call("PING")
+        if (conn := _link(address)) is not None:
+            reply = conn.call("PING")
             if reply == b"PONG":
                 break
-            link.close()
+            conn.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(0)
             raise EndedError(last_words(folder).strip())
         waiting.wait(pause)
         pause = min(LONGEST_INTERVAL, pause * 1.5)
-    with link:
-        yield link
+    with conn:
+        yield conn
 
 
 def _link(address: Address) -> Link | None:

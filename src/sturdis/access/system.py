@@ -183,11 +183,11 @@ def connect_to(path: str, timeout: float | None) -> "socket.socket":
         return socket.create_connection((LOOPBACK, port), timeout)
     if not IS_POSIX:
         raise OSError(errno.EAFNOSUPPORT, "Python on Windows does not support Unix sockets")
-    opened = socket.socket(socket.AF_UNIX)
-    opened.settimeout(timeout)
+    sock = socket.socket(socket.AF_UNIX)
+    sock.settimeout(timeout)
     try:
-        opened.connect(path)
+        sock.connect(path)
     except OSError:
-        opened.close()
+        sock.close()
         raise
-    return opened
+    return sock

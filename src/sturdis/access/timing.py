@@ -13,14 +13,14 @@ class TimedRequest:
         self._logger = logger
         self._action = action
         self._subject = subject
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self.result: object = "ok"
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        took_ms = 1000 * (time.monotonic() - self._began)
+        took_ms = 1000 * (time.monotonic() - self._started_at)
         request = (self._action, self._subject)
         # A caller that stops reading a download early has not made it fail.
         if error is None or isinstance(error, GeneratorExit):

@@ -69,7 +69,7 @@ def command(
     from sturdis.health.advise import run
 
     spec = place.spec
-    request = place.anywhere(output, target, "advise")
+    request = place.resolve_target(output, target, "advise")
     with spinner(f"measuring the load for {seconds:.0f}s"):
         advice = run.advise(
             request,
@@ -82,7 +82,7 @@ def command(
     if output.json:
         import msgspec
 
-        output.value(msgspec.to_builtins(advice) | {"coverage": advice.coverage.values()})
+        output.print_json(msgspec.to_builtins(advice) | {"coverage": advice.coverage.to_dict()})
     else:
         output.text(_text(advice, verbose=verbose))
     return reading_status(advice.coverage)
@@ -92,21 +92,27 @@ def _text(advice: "Advice", *, verbose: bool) -> str:
     from sturdis.health.advise import moves
 
     is_cluster = advice.coverage.nodes > 1
-    ways = (
+    scaling_options = (
         moves.helping(advice.rooms, is_cluster=is_cluster) if advice.verdict.stay is False else ()
     )
-    answer, _period, next_step = advice.verdict.text.partition(". ")
+    headline, _period, next_step = advice.verdict.text.partition(". ")
     color = {True: "green", False: "red", None: "yellow"}[advice.verdict.stay]
-    rooms = (
-        (room.name, "unknown" if room.times is None else moves.shown(room.times), room.seen)
-        for room in advice.rooms
+    capacity_rows = (
+        (
+            resource.name,
+            "unknown" if resource.times is None else moves.shown(resource.times),
+            resource.seen,
+        )
+        for resource in advice.rooms
     )
     return screen.sections(
-        screen.lines(screen.headline(answer.removesuffix("."), color), screen.paragraph(next_step)),
+        screen.lines(
+            screen.headline(headline.removesuffix("."), color), screen.paragraph(next_step)
+        ),
         screen.fields(_measured(advice)),
-        screen.table(("resource", "capacity", "details"), rooms, right={"capacity"}),
+        screen.table(("resource", "capacity", "details"), capacity_rows, right={"capacity"}),
         *(screen.problem("tune", tip.about, tip.seen, fix=tip.do) for tip in advice.tips),
-        *map(_move, moves.MOVES if verbose else ways),
+        *map(_move, moves.MOVES if verbose else scaling_options),
         gap_list("There may be more queues and jobs:", advice.coverage.gaps),
     )
 

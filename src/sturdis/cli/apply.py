@@ -87,31 +87,31 @@ def command(
     from sturdis.model.spec import load
     from sturdis.model.target import ClusterRequest
 
-    written = load.load_spec(spec_file, environment)
-    spec = _in_namespace(written, namespace)
+    loaded_spec = load.load_spec(spec_file, environment)
+    spec = _in_namespace(loaded_spec, namespace)
     target = ClusterRequest(context, namespace, commands=typed_spec(spec_file, environment))
     progress, line = _ApplyProgress(output, spec, adopt, dry_run, yes, prepare), WaitingLine(output)
-    act = functools.partial(run.apply, adopt=adopt, seconds=seconds, waiting=line.show)
+    run_apply = functools.partial(run.apply, adopt=adopt, seconds=seconds, waiting=line.show)
 
-    def done(step: "Step") -> None:
+    def on_step_done(step: "Step") -> None:
         line.end()
-        progress.done(step)
+        progress.on_step_done(step)
 
     try:
-        applied = (run.prepare if prepare else act)(
-            target, written, agree=progress.agree, done=done
+        result = (run.prepare if prepare else run_apply)(
+            target, loaded_spec, agree=progress.confirm, done=on_step_done
         )
     except KeyboardInterrupt:
         line.end()
-        progress.interrupted()
+        progress.on_interrupt()
         raise
     finally:
         line.end()
     if output.json:
-        output.value(_values(spec, applied))
+        output.print_json(_values(spec, result))
     elif not dry_run:
-        output.text(_prepared_text(applied.plan) if prepare else _text(spec, applied))
-    return CHECK_FAILED if applied.not_archived else OK
+        output.text(_prepared_text(result.plan) if prepare else _text(spec, result))
+    return CHECK_FAILED if result.not_archived else OK
 
 
 def _in_namespace(spec: "Spec", namespace: str | None) -> "Spec":
@@ -149,7 +149,7 @@ class _ApplyProgress:
     agreed: bool = False
     applied: "list[Step]" = field(default_factory=list)
 
-    def agree(self, plan: "Plan") -> bool:
+    def confirm(self, plan: "Plan") -> bool:
         """Show the plan; return whether to carry it out.
 
         Raises:
@@ -165,47 +165,51 @@ class _ApplyProgress:
         if self.dry_run:
             return False
         # A script that only creates objects need not pass --yes.
-        yes = self.yes or not plan.changing or (plan.only_creates and not cli_output.can_ask())
-        do = f"apply the plan without being asked:\n  {self._rerun_command(plan, '--yes')}"
-        cli_output.ask("Apply this plan?", yes=yes, refused="nothing was applied", do=do)
+        yes = (
+            self.yes
+            or not plan.mutating_steps
+            or (plan.is_create_only and not cli_output.can_ask())
+        )
+        advice = f"apply the plan without being asked:\n  {self._rerun_command(plan, '--yes')}"
+        cli_output.ask("Apply this plan?", yes=yes, refused="nothing was applied", do=advice)
         self.agreed = True
         return True
 
-    def _rerun_command(self, plan: "Plan", *more: str) -> str:
+    def _rerun_command(self, plan: "Plan", *extra_args: str) -> str:
         flags = {"--adopt": self.adopt, "--prepare": self.prepare}
-        return plan.commands.sturdis("apply", *(flag for flag in flags if flags[flag]), *more)
+        return plan.commands.sturdis("apply", *(flag for flag in flags if flags[flag]), *extra_args)
 
-    def done(self, step: "Step") -> None:
+    def on_step_done(self, step: "Step") -> None:
         """Record and print a completed step."""
         self.applied.append(step)
-        self.output.aside(plan_screen.step_done(step))
+        self.output.info(plan_screen.step_done(step))
 
-    def interrupted(self) -> None:
+    def on_interrupt(self) -> None:
         """Print how far the deployment got and how to resume it."""
         if self.plan is None or not self.agreed:
             return
-        again = self._rerun_command(self.plan)
-        if len(self.applied) < len(self.plan.changing):
-            step = self.plan.changing[len(self.applied)]
+        rerun_command = self._rerun_command(self.plan)
+        if len(self.applied) < len(self.plan.mutating_steps):
+            step = self.plan.mutating_steps[len(self.applied)]
             purpose = (
                 f'Interrupted during the step "{step.action.value} {step.ref}", which may be '
                 "incomplete. The steps listed above are done. Continue from there:"
             )
-            self.output.aside(screen.suggestion(purpose, again))
+            self.output.info(screen.suggestion(purpose, rerun_command))
             return
         purpose = "All changes were applied, and the rollout continues in the cluster. Follow it:"
         watch = self.plan.commands.kubectl("get", "pods,pvc,events")
-        self.output.aside(screen.suggestion(purpose, watch, again))
+        self.output.info(screen.suggestion(purpose, watch, rerun_command))
 
 
 def _plan_text(spec: "Spec", plan: "Plan") -> str:
     if not plan.steps:
         return screen.headline("Nothing to prepare")
-    if not plan.changing:
+    if not plan.mutating_steps:
         current = counted(len(plan.steps), "object is", "objects are")
-        noted = [step for step in plan.steps if step.note]
+        steps_with_notes = [step for step in plan.steps if step.note]
         headline = screen.headline(f"Nothing to change: {current} up to date")
-        return screen.sections(headline, _steps_table(noted))
+        return screen.sections(headline, _steps_table(steps_with_notes))
     return screen.sections(
         plan_screen.title(spec.namespace, plan.commands),
         _steps_table(plan.steps),
@@ -234,8 +238,8 @@ def _prepared_text(plan: "Plan") -> str:
 
     headline = screen.headline("The deployment is prepared for the change", "green")
     if plan.unchecked:
-        doubt = "Could not confirm that the new pod will start and work. See the warnings above."
-        headline = screen.headline(doubt, "yellow")
+        warning = "Could not confirm that the new pod will start and work. See the warnings above."
+        headline = screen.headline(warning, "yellow")
     steps = "Next, render the manifests if you have not done so yet, then commit and push them."
     if any(step.action is Action.HAND_OVER for step in plan.steps):
         steps += " To keep three servers instead, run this command again with topology: sentinel."
@@ -245,7 +249,7 @@ def _prepared_text(plan: "Plan") -> str:
 def _text(spec: "Spec", applied: "Applied") -> str:
     from sturdis.model.render import objects
 
-    commands, count = applied.plan.commands, len(applied.plan.changing)
+    commands, count = applied.plan.commands, len(applied.plan.mutating_steps)
     changed = f"{counted(count, 'object') if count else 'Nothing'} changed"
     if not applied.serves:
         return screen.sections(
@@ -253,11 +257,11 @@ def _text(spec: "Spec", applied: "Applied") -> str:
             _login(spec, applied),
             screen.suggestion("Check whether they are ready:", commands.kubectl("get", "pods")),
         )
-    where = f"{spec.name}.{spec.namespace}.svc:{objects.served_port(spec)}"
+    address = f"{spec.name}.{spec.namespace}.svc:{objects.served_port(spec)}"
     color = "yellow" if applied.not_archived else "green"
     return screen.sections(
         screen.lines(
-            screen.headline(f"Redis is ready at {where}", color),
+            screen.headline(f"Redis is ready at {address}", color),
             f"{changed}. The deployment was ready after {applied.seconds:.1f}s.",
         ),
         _login(spec, applied),
@@ -286,8 +290,8 @@ def _problems_and_notes(spec: "Spec", applied: "Applied") -> Iterator[str]:
 
 
 def _why_not_archived(applied: "Applied") -> str:
-    trouble = applied.not_archived
-    return f"{trouble.what}: {trouble.why}" if trouble else ""
+    problem = applied.not_archived
+    return f"{problem.what}: {problem.why}" if problem else ""
 
 
 def _login(spec: "Spec", applied: "Applied") -> str:
@@ -318,7 +322,7 @@ def _values(spec: "Spec", applied: "Applied") -> dict[str, object]:
         "serves": applied.serves,
         "not_archived": _why_not_archived(applied) or None,
         "seconds": round(applied.seconds, 3),
-        "changed": len(applied.plan.changing) if applied.done else 0,
+        "changed": len(applied.plan.mutating_steps) if applied.done else 0,
         "steps": [
             {
                 "action": step.action.value,

@@ -28,4 +28,4 @@ def command(ctx: click.Context, shell: str) -> None:
     completion_class = get_completion_class(shell)
     assert completion_class is not None  # noqa: S101  click supports all three shells
     script = completion_class(ctx.find_root().command, {}, PLAIN_NAME, VARIABLE).source()
-    ctx.ensure_object(Output).answer({"shell": shell, "script": script}, script.rstrip("\n"))
+    ctx.ensure_object(Output).print_result({"shell": shell, "script": script}, script.rstrip("\n"))

@@ -44,19 +44,19 @@ def command(output: Output, form: str, target: str | None, place: Place) -> None
     from sturdis.model.bullmq import connection
 
     spec = place.spec
-    login = run.find_login(place.anywhere(output, target, "connect"), spec)
-    forms = {
+    login = run.find_login(place.resolve_target(output, target, "connect"), spec)
+    renderers = {
         "node": connection.typescript,
         "commonjs": connection.commonjs,
         "python": connection.python,
         "variables": connection.variables,
     }
-    text = forms[form](login)
+    text = renderers[form](login)
     if output.json:
-        needs = {"password": login.needs_password, "secret": login.secret or None}
-        printed = {"topology": login.topology, "notes": login.notes, "text": text}
+        auth_fields = {"password": login.needs_password, "secret": login.secret or None}
+        output_fields = {"topology": login.topology, "notes": login.notes, "text": text}
         address = str(login.address)
-        output.value({"address": address, "target": address, **needs, **printed})
+        output.print_json({"address": address, "target": address, **auth_fields, **output_fields})
     else:
         for note in login.notes:
             output.warning(note)

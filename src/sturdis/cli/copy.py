@@ -35,36 +35,37 @@ def command(output: Output, target: str | None, folder: Path, place: Place) -> N
     """
     from sturdis.data.copy import run
 
-    request, spec = place.request(output, target, "copy", str(folder))
-    copied = run.copy(folder, request, show_copying, spec)
+    request, spec = place.resolve_target_and_spec(output, target, "copy", str(folder))
+    result = run.copy(folder, request, show_copying, spec)
     if output.json:
-        output.value(_values(copied))
+        output.print_json(_values(result))
     else:
-        output.text(_text(copied))
+        output.text(_text(result))
 
 
-def _values(copied: "Copied") -> dict[str, object]:
+def _values(result: "Copied") -> dict[str, object]:
     return {
-        "source": copied.address,
-        "target": copied.address,
-        "folder": copied.folder,
-        "files": copied.files,
-        "bytes": copied.size,
-        "left_out": copied.left_out,
-        "server": copied.server,
+        "source": result.address,
+        "target": result.address,
+        "folder": result.folder,
+        "files": result.files,
+        "bytes": result.size,
+        "left_out": result.left_out,
+        "server": result.server,
     }
 
 
-def _text(copied: "Copied") -> str:
+def _text(result: "Copied") -> str:
     from sturdis.data.shared.copy_folder import installed_server
     from sturdis.text import units
 
-    size = units.human_bytes(copied.size)
-    named = () if installed_server(Path(copied.folder)) else ("--server", "PATH")
-    files = units.counted(len(copied.files), "file")
+    size = units.human_bytes(result.size)
+    server_args = () if installed_server(Path(result.folder)) else ("--server", "PATH")
+    files = units.counted(len(result.files), "file")
     return screen.sections(
-        screen.headline(f"Copied {copied.address} to {copied.folder} ({files}, {size}).", "green"),
+        screen.headline(f"Copied {result.address} to {result.folder} ({files}, {size}).", "green"),
         screen.suggestion(
-            "To start a server from the copy:", PLAIN.sturdis("up", "--data", copied.folder, *named)
+            "To start a server from the copy:",
+            PLAIN.sturdis("up", "--data", result.folder, *server_args),
         ),
     )

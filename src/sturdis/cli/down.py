@@ -21,14 +21,16 @@ def command(output: Output, target: str | None) -> None:
     from sturdis.deploy.up import background
 
     with spinner("Stopping Redis"):
-        ended = background.stop(target)
+        server = background.stop(target)
     if output.json:
-        url = ended and ended.url
-        output.value({"ended": url, "target": url, "data": ended and ended.data})
-    elif ended is None:
+        url = server and server.url
+        output.print_json({"ended": url, "target": url, "data": server and server.data})
+    elif server is None:
         output.text(screen.headline("No local server is running"))
     else:
         data = (
-            "Its temporary data was deleted." if ended.ephemeral else f"Its data is in {ended.data}"
+            "Its temporary data was deleted."
+            if server.ephemeral
+            else f"Its data is in {server.data}"
         )
-        output.text(screen.lines(screen.headline(f"Stopped Redis at {ended.url}"), data))
+        output.text(screen.lines(screen.headline(f"Stopped Redis at {server.url}"), data))

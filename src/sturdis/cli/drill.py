@@ -88,7 +88,7 @@ def target_options(command: Command) -> Command:
     """Add the cluster and server options to a `DrillCommand`, which receives them as `choices`."""
 
     @functools.wraps(command)
-    def with_choices(
+    def wrapper(
         *arguments: Any,
         target: str | None,
         where: ClusterOptions,
@@ -100,7 +100,7 @@ def target_options(command: Command) -> Command:
     ) -> Any:
         from sturdis.drill.report import LOCAL, Choices
 
-        if where.names_a_cluster(target):
+        if where.is_cluster_selected(target):
             choices = Choices(
                 target=where.context or "",
                 server=server,
@@ -115,14 +115,12 @@ def target_options(command: Command) -> Command:
             choices = Choices(target or LOCAL, server=server)
         return command(*arguments, choices=choices, **options)
 
-    return functools.reduce(
-        lambda inner, option: option(inner), reversed(_TARGET_OPTIONS), with_choices
-    )
+    return functools.reduce(lambda inner, option: option(inner), reversed(_TARGET_OPTIONS), wrapper)
 
 
 def _refuse_hooks_without_cluster() -> None:
-    typed = click.get_current_context().get_parameter_source("hooks")
-    if typed is ParameterSource.COMMANDLINE:
+    source = click.get_current_context().get_parameter_source("hooks")
+    if source is ParameterSource.COMMANDLINE:
         raise UsageError(
             "usage",
             "--hooks requires --context",
@@ -145,38 +143,40 @@ def list_drills(output: Output, choices: "Choices", *, verbose: bool = False) ->
     """
     from sturdis.drill import run as drill_run
 
-    listed = drill_run.list_drills(choices)
+    drills = drill_run.list_drills(choices)
     if output.json:
-        output.value({"drills": [listed_values(drill) for drill in listed]})
+        output.print_json({"drills": [listed_values(drill) for drill in drills]})
     elif verbose:
-        output.text("\n\n".join(map(listed_text, listed)))
+        output.text("\n\n".join(map(listed_text, drills)))
     else:
-        rows = ((paint(drill.scenario.name, "cyan"), _summary(drill)) for drill in listed)
+        rows = ((paint(drill.scenario.name, "cyan"), _summary(drill)) for drill in drills)
         hint = "Add --verbose for full descriptions."
         output.text(screen.sections(screen.table(("drill", "description"), rows), hint))
 
 
-def _summary(listed: "ListedDrill") -> str:
+def _summary(drill: "ListedDrill") -> str:
     """Return a one-line summary of a drill, or the reason it cannot run."""
-    lacking = listed.lacking and f"Cannot run here: {'; '.join(listed.lacking)}"
-    first_sentence = " ".join(listed.scenario.hypothesis.split()).partition(". ")[0]
-    about = textwrap.shorten(
-        lacking or first_sentence.removesuffix("."), columns(sys.stdout) - NAME, placeholder=" …"
+    unsupported_note = drill.lacking and f"Cannot run here: {'; '.join(drill.lacking)}"
+    first_sentence = " ".join(drill.scenario.hypothesis.split()).partition(". ")[0]
+    description = textwrap.shorten(
+        unsupported_note or first_sentence.removesuffix("."),
+        columns(sys.stdout) - NAME,
+        placeholder=" …",
     )
-    return paint(about, "yellow") if lacking else about
+    return paint(description, "yellow") if unsupported_note else description
 
 
 def listed_text(listed: "ListedDrill") -> str:
     """Format a drill's hypothesis, its requirements, and any unmet requirements."""
     scenario = listed.scenario
     needs = ", ".join(need.value for need in scenario.needs) or "nothing"
-    lacking = f"{paint('Cannot run here:', 'yellow')} {'; '.join(listed.lacking)}"
-    about = screen.lines(
+    unsupported_note = f"{paint('Cannot run here:', 'yellow')} {'; '.join(listed.lacking)}"
+    description = screen.lines(
         " ".join(scenario.hypothesis.split()),
         f"Requires: {needs}",
-        lacking if listed.lacking else "",
+        unsupported_note if listed.lacking else "",
     )
-    return screen.lines(paint(scenario.name, "cyan"), screen.paragraph(about, screen.INDENT))
+    return screen.lines(paint(scenario.name, "cyan"), screen.paragraph(description, screen.INDENT))
 
 
 def listed_values(listed: "ListedDrill") -> Mapping[str, object]:
@@ -260,10 +260,10 @@ def run(
     )
     runs = drill_run.run_drills(
         drills, choices, seed=seed, rounds=rounds, keep=keep, notify=_progress(output),
-        announce=lambda server: output.aside(f"Server: {server}"),
+        announce=lambda server: output.info(f"Server: {server}"),
     )  # fmt: skip
     if output.json:
-        output.value({"runs": [run_values(run) for run in runs]})
+        output.print_json({"runs": [run_values(run) for run in runs]})
     elif len(runs) > 1:
         output.text(table(runs))
     return exit_status(run.verdict for run in runs)
@@ -274,25 +274,27 @@ def _progress(output: Output) -> "Callable[[Notice], None]":
     from sturdis.drill.run import Begun, Ended, PhaseBegun
 
     is_live = is_terminal(sys.stderr)
-    begun = Begun("", 0, 0)
+    current_drill = Begun("", 0, 0)
 
     def show(notice: "Notice") -> None:
-        nonlocal begun
+        nonlocal current_drill
         match notice:
             case Begun():
-                begun = notice
+                current_drill = notice
                 if not is_live:
-                    rounds = counted(begun.rounds, "round")
-                    output.aside(f"Running {begun.drill} (seed {begun.seed}, {rounds})")
+                    rounds = counted(current_drill.rounds, "round")
+                    output.info(
+                        f"Running {current_drill.drill} (seed {current_drill.seed}, {rounds})"
+                    )
             case PhaseBegun(phase=phase, round=number):
-                where = f", round {number} of {begun.rounds}" if number else ""
-                progress.show(f"Running {begun.drill}{where}: {phase.value}")
-            case Ended(run=ended, folder=folder):
+                where = f", round {number} of {current_drill.rounds}" if number else ""
+                progress.show(f"Running {current_drill.drill}{where}: {phase.value}")
+            case Ended(run=finished_run, folder=folder):
                 progress.clear()
-                output.text(run_text(ended))
-                if ended.verdict is not Verdict.PASS:
-                    kept = f"The run's files are in {folder}. To see its report:"
-                    output.aside(screen.suggestion(kept, f"{sturdis()} drill report"))
+                output.text(run_text(finished_run))
+                if finished_run.verdict is not Verdict.PASS:
+                    hint = f"The run's files are in {folder}. To see its report:"
+                    output.info(screen.suggestion(hint, f"{sturdis()} drill report"))
 
     return (lambda _notice: None) if output.json else show
 
@@ -303,7 +305,12 @@ def run_text(run: "StoredRun") -> str:
 
     verdict = paint(run.verdict.value, COLOURS[run.verdict])
     seconds = (run.ended - run.began) / 1000
-    facts = (*run.parts, f"seed {run.seed}", counted(run.rounds, "round"), f"{seconds:.1f}s")
+    facts = (
+        *run.version_labels,
+        f"seed {run.seed}",
+        counted(run.rounds, "round"),
+        f"{seconds:.1f}s",
+    )
     reasons = [
         reason.what if reason.verdict is run.verdict else f"{reason.verdict.value}: {reason.what}"
         for reason in run.reasons
@@ -313,12 +320,12 @@ def run_text(run: "StoredRun") -> str:
     if run.verdict is Verdict.PASS and (lost := run.figures.get("lost")):
         total = counted(int(run.figures.get("acknowledged") or lost), "job")
         summary = f"Lost {lost:,.0f} of {total}, which is within what this drill allows:"
-    hidden = len(reasons) - SHOWN
-    shown = reasons[:SHOWN] + ([f"and {hidden} more"] if hidden > 0 else [])
+    hidden_count = len(reasons) - SHOWN
+    items = reasons[:SHOWN] + ([f"and {hidden_count} more"] if hidden_count > 0 else [])
     return screen.lines(
         f"{verdict}: {run.drill} ({', '.join(facts)})",
         screen.paragraph(summary, screen.INDENT),
-        screen.bullets(shown),
+        screen.bullets(items),
     )
 
 
@@ -352,8 +359,8 @@ def table(runs: "Sequence[StoredRun]") -> str:
 
 def _row(run: "StoredRun") -> tuple[str, ...]:
     def total(*names: str) -> str:
-        known = [figure for name in names if (figure := run.figures.get(name)) is not None]
-        return f"{sum(known):.0f}" if known else "-"
+        values = [value for name in names if (value := run.figures.get(name)) is not None]
+        return f"{sum(values):.0f}" if values else "-"
 
     downtime = run.figures.get("downtime")
     return (
@@ -389,7 +396,7 @@ def report(output: Output, html: str | None, run: str | None) -> None:
     if html is not None:
         files.write_whole(html, report_html.page(result))
     if output.json:
-        output.value({**run_values(result.run), **reports.values(result)})
+        output.print_json({**run_values(result.run), **reports.values(result)})
     elif html is None:
         output.text("\n".join(drill_report.lines(result)))
     else:
@@ -415,7 +422,7 @@ def undo(output: Output) -> None:
             output.text(_undone_text(steps), err=output.json)
         raise
     text = _undone_text(steps) if steps else "Nothing to undo."
-    output.answer({"undone": [step_values(step) for step in steps]}, text)
+    output.print_result({"undone": [step_values(step) for step in steps]}, text)
 
 
 def _undone_text(steps: "Sequence[Step]") -> str:

@@ -22,14 +22,14 @@ def lines(report: Report) -> list[str]:
     """Return the report as text."""
     run = report.run
     result, color = _RESULTS[run.verdict]
-    figures = (f"{name} {figure(value)}" for name, value in run.figures.items() if value != 0)
+    metrics = (f"{name} {figure(value)}" for name, value in run.figures.items() if value != 0)
     facts = (
         ("Expected", " ".join(run.hypothesis.split())),
         ("Started", at(run.began)),
-        ("Versions", ", ".join(run.parts)),
+        ("Versions", ", ".join(run.version_labels)),
         ("Options", f"target {run.choices.target}, seed {run.seed}, rounds {run.rounds}"),
         *(account_fields(report.account, report.timing) if report.account else ()),
-        ("Figures", ", ".join(figures)),
+        ("Figures", ", ".join(metrics)),
         ("Files", report.folder),
     )
     return screen.sections(
@@ -73,13 +73,13 @@ def _sparklines(report: Report) -> Iterator[str]:
             sum(counts[first : first + seconds_per_bar])
             for first in range(0, len(counts), seconds_per_bar)
         ]
-        most = max(sums, default=0)
-        yield f"{title} ({length}s per bar, peak {most:,})"
-        yield screen.INDENT + "".join(BARS[_height(count, most)] for count in sums)
+        peak = max(sums, default=0)
+        yield f"{title} ({length}s per bar, peak {peak:,})"
+        yield screen.INDENT + "".join(BARS[_height(count, peak)] for count in sums)
 
 
-def _height(count: int, most: int) -> int:
-    return 0 if not count else max(1, count * (len(BARS) - 1) // most)
+def _height(count: int, peak: int) -> int:
+    return 0 if not count else max(1, count * (len(BARS) - 1) // peak)
 
 
 def _jobs(title: str, time_header: str, jobs: Iterable[NotedJob]) -> str:

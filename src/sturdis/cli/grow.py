@@ -73,30 +73,30 @@ def command(
     from sturdis.model.target import ClusterRequest
 
     file = load_spec_file(spec_file)
-    spec = file.deployment(environment).spec
+    spec = file.get_deployment(environment).spec
     claims = [metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec)]
-    shown = structs.replace(spec, namespace=namespace or spec.namespace)
-    deployment = _Deployment(shown, claims, plan.files(file, environment))
+    display_spec = structs.replace(spec, namespace=namespace or spec.namespace)
+    deployment = _Deployment(display_spec, claims, plan.files(file, environment))
     progress, line = _GrowProgress(output, deployment, dry_run, yes), WaitingLine(output)
     try:
-        grown = run.grow(
+        grow_result = run.grow(
             ClusterRequest(context, namespace, commands=typed_spec(spec_file, environment)),
             spec,
             seconds=run.GROW_SECONDS if seconds is None else seconds,
-            agree=progress.agree,
-            done=progress.done,
+            agree=progress.confirm,
+            done=progress.on_step_done,
             waiting=line.show,
         )
     except KeyboardInterrupt:
         line.end()
-        progress.interrupted()
+        progress.on_interrupt()
         raise
     finally:
         line.end()
     if output.json:
-        output.value(_values(deployment, grown))
+        output.print_json(_values(deployment, grow_result))
     elif not dry_run:
-        output.text(_text(deployment, grown))
+        output.text(_text(deployment, grow_result))
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ class _GrowProgress:
     yes: bool
     agreed: "GrowPlan | None" = None
 
-    def agree(self, growth: "GrowPlan") -> bool:
+    def confirm(self, growth: "GrowPlan") -> bool:
         """Show the plan; return whether to carry it out.
 
         Raises:
@@ -138,22 +138,24 @@ class _GrowProgress:
             self.output.text(_plan_text(self.about, growth), err=True)
         if self.dry_run:
             return False
-        yes = self.yes or not growth.changing
-        do = f"expand the volume without being asked:\n  {growth.commands.sturdis('grow', '--yes')}"
-        cli_output.ask("Expand the volume?", yes=yes, refused="nothing was expanded", do=do)
+        yes = self.yes or not growth.mutating_steps
+        advice = (
+            f"expand the volume without being asked:\n  {growth.commands.sturdis('grow', '--yes')}"
+        )
+        cli_output.ask("Expand the volume?", yes=yes, refused="nothing was expanded", do=advice)
         self.agreed = growth
         return True
 
-    def done(self, step: "Step") -> None:
+    def on_step_done(self, step: "Step") -> None:
         """Print a completed step."""
-        self.output.aside(plan_screen.step_done(step))
+        self.output.info(plan_screen.step_done(step))
 
-    def interrupted(self) -> None:
+    def on_interrupt(self) -> None:
         """Print how to continue, if anything was started."""
         if self.agreed is not None:
-            again = self.agreed.commands.sturdis("grow")
+            rerun_command = self.agreed.commands.sturdis("grow")
             purpose = "Interrupted. The pod is still running. Continue the expansion:"
-            self.output.aside(screen.suggestion(purpose, again))
+            self.output.info(screen.suggestion(purpose, rerun_command))
 
 
 def _plan_text(deployment: _Deployment, growth: "GrowPlan") -> str:
@@ -171,7 +173,7 @@ def _plan_text(deployment: _Deployment, growth: "GrowPlan") -> str:
 
 
 def _rows(growth: "GrowPlan") -> Iterator[tuple[str, str, str]]:
-    for claim in growth.claims:
+    for claim in growth.resize_steps:
         change = claim.changes[0]
         yield "grow", str(claim.ref), f"{change.before} → {change.after}"
     if growth.waits:
@@ -185,14 +187,14 @@ def _gitops_steps(deployment: _Deployment, growth: "GrowPlan") -> Iterator[str]:
     """Yield the manual steps required when GitOps or Helm manages the StatefulSet."""
     if not growth.keeper:
         return
-    orphan = growth.commands.kubectl(
+    delete_command = growth.commands.kubectl(
         "delete", "statefulset", deployment.spec.name, "--cascade=orphan"
     )
     if growth.helm_release:
         yield screen.suggestion(
             "Helm cannot change a volume claim template, so it has to re-create the StatefulSet. "
             "Once the volume is expanded, delete the StatefulSet. The pod keeps running:",
-            orphan,
+            delete_command,
         )
         yield screen.paragraph(
             f"Then upgrade the release {growth.helm_release} with the value "
@@ -209,46 +211,50 @@ def _gitops_steps(deployment: _Deployment, growth: "GrowPlan") -> Iterator[str]:
     yield screen.suggestion(
         "The sync will fail, because a volume claim template cannot be changed. When it does, "
         "delete the StatefulSet. The pod keeps running:",
-        orphan,
+        delete_command,
     )
     yield "Then sync again. The new StatefulSet adopts the pod."
 
 
-def _text(deployment: _Deployment, grown: "Grown") -> str:
-    growth = grown.growth
+def _text(deployment: _Deployment, grow_result: "Grown") -> str:
+    growth = grow_result.growth
     if growth.is_done:
         return _plan_text(deployment, growth)
-    headline = f"Expanded {deployment.claim_names} to {growth.size} in {grown.seconds:.1f}s"
+    headline = f"Expanded {deployment.claim_names} to {growth.size} in {grow_result.seconds:.1f}s"
     if growth.keeper and growth.helm_release:
-        following = "Next, upgrade the Helm release as described above."
+        next_step = "Next, upgrade the Helm release as described above."
     elif growth.keeper:
-        following = "Next, commit the new size as described above."
+        next_step = "Next, commit the new size as described above."
     else:
-        following = screen.suggestion("Check the deployment:", growth.commands.sturdis("verify"))
-    result = screen.lines(screen.headline(headline, "green"), _pod_note(deployment, grown))
-    return screen.sections(result, following)
+        next_step = screen.suggestion("Check the deployment:", growth.commands.sturdis("verify"))
+    result = screen.lines(screen.headline(headline, "green"), _pod_note(deployment, grow_result))
+    return screen.sections(result, next_step)
 
 
-def _pod_note(about: _Deployment, grown: "Grown") -> str:
-    if grown.ran_on is None:
+def _pod_note(deployment: _Deployment, grow_result: "Grown") -> str:
+    if grow_result.ran_on is None:
         return ""
-    if about.claims[1:]:
-        return "All pods kept running." if grown.ran_on else "A pod was replaced in the meantime."
-    outcome = "kept running" if grown.ran_on else "was replaced in the meantime"
-    return f"Pod {about.spec.name}-0 {outcome}."
+    if deployment.claims[1:]:
+        return (
+            "All pods kept running."
+            if grow_result.ran_on
+            else "A pod was replaced in the meantime."
+        )
+    outcome = "kept running" if grow_result.ran_on else "was replaced in the meantime"
+    return f"Pod {deployment.spec.name}-0 {outcome}."
 
 
-def _values(deployment: _Deployment, grown: "Grown") -> dict[str, object]:
-    growth = grown.growth
+def _values(deployment: _Deployment, grow_result: "Grown") -> dict[str, object]:
+    growth = grow_result.growth
     return {
         "name": deployment.spec.name,
         "namespace": deployment.spec.namespace,
         "claim": deployment.claims[0],
         "claims": list(deployment.claims),
         "size": growth.size,
-        "done": grown.done,
-        "seconds": round(grown.seconds, 3),
-        "podRanOn": grown.ran_on,
+        "done": grow_result.done,
+        "seconds": round(grow_result.seconds, 3),
+        "podRanOn": grow_result.ran_on,
         "waits": growth.waits,
         "downtime": growth.downtime or None,
         "steps": [
@@ -261,7 +267,7 @@ def _values(deployment: _Deployment, grown: "Grown") -> dict[str, object]:
                     for change in step.changes
                 ],
             }
-            for step in growth.changing
+            for step in growth.mutating_steps
         ],
         "commit": {"keeper": growth.keeper, "files": list(deployment.files)}
         if growth.keeper

@@ -89,9 +89,9 @@ _MODULES = {
 """Subcommands whose module in `cli/` differs from the command name."""
 
 VERBS = {
-    verb: (f"sturdis.cli.{_MODULES.get(verb, verb)}", summary)
-    for verbs in GROUPS.values()
-    for verb, summary in verbs.items()
+    subcommand: (f"sturdis.cli.{_MODULES.get(subcommand, subcommand)}", summary)
+    for subcommands in GROUPS.values()
+    for subcommand, summary in subcommands.items()
 }
 """Maps each subcommand to its summary and the module that defines its `command`."""
 
@@ -123,20 +123,30 @@ class LazyGroup(PrintedHelp, click.Group):
         from click.shell_completion import CompletionItem
 
         names = {name: name for name in VERBS} | ALIASES
-        verbs = (CompletionItem(name, help=VERBS[meant][1]) for name, meant in names.items())
+        subcommands = (
+            CompletionItem(name, help=VERBS[canonical_name][1])
+            for name, canonical_name in names.items()
+        )
         options = click.Command.shell_complete(self, ctx, incomplete)
-        return [*(verb for verb in verbs if verb.value.startswith(incomplete)), *options]
+        return [
+            *(subcommand for subcommand in subcommands if subcommand.value.startswith(incomplete)),
+            *options,
+        ]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Accept `help [COMMAND]` and `version`."""
         ctx.info_name = invocation.sturdis()  # for usage lines; completion keeps `prog_name`
         # `help` and `version` are not real commands, so nothing else parses their options.
-        words = [word for word in args if word != debug.OPTION]
-        if words[:1] in (["help"], ["version"]) and words != args and not ctx.resilient_parsing:
+        filtered_args = [arg for arg in args if arg != debug.OPTION]
+        if (
+            filtered_args[:1] in (["help"], ["version"])
+            and filtered_args != args
+            and not ctx.resilient_parsing
+        ):
             debug.start()
-            args = words
+            args = filtered_args
         if args[:1] == ["help"] and not ctx.resilient_parsing:
-            Output().text(help_text(ctx, [word for word in args[1:] if not word.startswith("-")]))
+            Output().text(help_text(ctx, [arg for arg in args[1:] if not arg.startswith("-")]))
             ctx.exit()
         return super().parse_args(ctx, ["--version"] if args[:1] == ["version"] else args)
 
@@ -172,10 +182,11 @@ class LazyGroup(PrintedHelp, click.Group):
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List every command with its summary."""
-        width = max(len(with_aliases(verb, ALIASES)) for verb in VERBS)
-        for task, verbs in GROUPS.items():
+        width = max(len(with_aliases(subcommand, ALIASES)) for subcommand in VERBS)
+        for task, subcommands in GROUPS.items():
             rows = [
-                (with_aliases(verb, ALIASES).ljust(width), text) for verb, text in verbs.items()
+                (with_aliases(subcommand, ALIASES).ljust(width), text)
+                for subcommand, text in subcommands.items()
             ]
             write_rows(formatter, task, rows)
 
@@ -229,14 +240,14 @@ def _run(arguments: list[str]) -> int:
         output.error(error)
         return error.exit_status
     except click.exceptions.NoArgsIsHelpError as error:
-        output.aside(error.ctx.get_help() if error.ctx else error.format_message())
+        output.info(error.ctx.get_help() if error.ctx else error.format_message())
         return errors.USAGE
     except click.UsageError as error:
         output.json |= "--json" in arguments  # click may have failed before it reached the option
         output.error(suggestions.usage_error(error, arguments))
         return errors.USAGE
     except (KeyboardInterrupt, click.Abort):
-        output.aside("Interrupted.")
+        output.info("Interrupted.")
         return errors.INTERRUPTED
     except Exception as error:  # noqa: BLE001  the boundary
         return _report_unexpected(output, error)
@@ -263,15 +274,15 @@ def _is_interrupt(error: BaseException) -> bool:
 def _report_unexpected(output: Output, error: Exception) -> int:
     """Report an unexpected exception as either resource exhaustion or a bug."""
     if _is_interrupt(error):
-        output.aside("Interrupted.")
+        output.info("Interrupted.")
         return errors.INTERRUPTED
     import traceback
 
     if why := _exhausted_resource(error):
         output.error(_exhausted(why))
         return MachineError.exit_status
-    output.aside("".join(traceback.format_exception(error)).rstrip())
-    output.aside("error: this is a bug in sturdis. Please report it, and include the lines above.")
+    output.info("".join(traceback.format_exception(error)).rstrip())
+    output.info("error: this is a bug in sturdis. Please report it, and include the lines above.")
     return errors.BUG
 
 
@@ -283,8 +294,8 @@ def _exhausted_resource(error: Exception) -> str:
         return "cannot start a new thread"
     if not isinstance(error, OSError):
         return ""
-    exhausted = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-    return error.strerror or "" if error.errno in exhausted else ""
+    resource_errnos = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+    return error.strerror or "" if error.errno in resource_errnos else ""
 
 
 def _exhausted(why: str) -> MachineError:

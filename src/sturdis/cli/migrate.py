@@ -126,20 +126,27 @@ def command(
     from sturdis.model.target import TargetRequest
 
     goal = _goal(confirm=confirm, abort=abort, forward=forward, copies=copies)
-    verb = ("migrate", "--from", source, "--to", target or "ADDRESS")
-    old, spec = place.reach.server(output, source, *verb), place.spec
-    new = _new_server(output, target, place, to_password_file, verb)
+    subcommand = ("migrate", "--from", source, "--to", target or "ADDRESS")
+    old, spec = place.reach.server(output, source, *subcommand), place.spec
+    new = _new_server(output, target, place, to_password_file, subcommand)
     with _Progress(output, forward, dry_run, yes, StageLine(output)) as progress:
-        agree, show_stage = progress.agree, progress.line.show
+        confirm_plan, show_stage = progress.confirm, progress.line.show
         if forward and isinstance(new, TargetRequest):
-            run.forward(old, new, agree=agree, done=progress.done, tell=show_stage, grace=grace)
+            run.forward(
+                old,
+                new,
+                agree=confirm_plan,
+                done=progress.print_result,
+                tell=show_stage,
+                grace=grace,
+            )
             return 0
-        moved = run.migrate(
-            old, new, goal, agree=agree, tell=show_stage, seconds=seconds, grace=grace,
+        result = run.migrate(
+            old, new, goal, agree=confirm_plan, tell=show_stage, seconds=seconds, grace=grace,
             copies=copies, forwards=forward, spec=spec,
         )  # fmt: skip
-        progress.done(moved)
-    return 1 if moved.strays or moved.astray else 0
+        progress.print_result(result)
+    return 1 if result.strays or result.astray else 0
 
 
 def _new_server(
@@ -147,7 +154,7 @@ def _new_server(
     target: str | None,
     place: Place,
     password_file: str | None,
-    verb: tuple[str, ...],
+    subcommand: tuple[str, ...],
 ) -> "TargetRequest | ClusterRequest":
     """Resolve the destination, which is either an address or a Kubernetes deployment.
 
@@ -155,13 +162,15 @@ def _new_server(
         UsageError: Neither or both were specified.
     """
     where, reach = place.where, place.reach
-    if where.names_a_cluster(target):
-        typed = typed_spec(place.spec_file, place.environment)
-        return ReachOptions(password_file, NO_FILES).deployment(output, where, typed=typed)
+    if where.is_cluster_selected(target):
+        commands = typed_spec(place.spec_file, place.environment)
+        return ReachOptions(password_file, NO_FILES).build_cluster_request(
+            output, where, typed=commands
+        )
     if target is None:
         raise click.UsageError("specify the new server with --to ADDRESS or --context CONTEXT")
     target_options = replace(reach, password_file=password_file or reach.password_file)
-    return target_options.server(output, target, *verb)
+    return target_options.server(output, target, *subcommand)
 
 
 def _goal(*, confirm: bool, abort: bool, forward: bool, copies: bool) -> "Goal":
@@ -186,7 +195,7 @@ class _Progress(AbstractContextManager["_Progress"]):
     line: StageLine
     agreed: "MovePlan | None" = None
 
-    def agree(self, planned: "MovePlan") -> bool:
+    def confirm(self, planned: "MovePlan") -> bool:
         """Show the plan; return whether to carry it out.
 
         Raises:
@@ -200,10 +209,10 @@ class _Progress(AbstractContextManager["_Progress"]):
             self.output.text(screen.sections(text, note), err=not self.dry_run)
         if self.dry_run:
             return False
-        again = _rerun_command(planned, *self._options(planned), "--yes")
-        do = f"to continue without a prompt, add --yes:\n  {again}"
+        rerun_command = _rerun_command(planned, *self._get_rerun_flags(planned), "--yes")
+        advice = f"to continue without a prompt, add --yes:\n  {rerun_command}"
         question = _QUESTIONS[planned.goal.value]
-        cli_output.ask(question, yes=self.yes, refused="nothing was changed", do=do)
+        cli_output.ask(question, yes=self.yes, refused="nothing was changed", do=advice)
         self.agreed = planned
         return True
 
@@ -213,33 +222,33 @@ class _Progress(AbstractContextManager["_Progress"]):
         is_interrupted = kind is not None and issubclass(kind, KeyboardInterrupt | TargetError)
         if not is_interrupted or self.agreed is None:
             return
-        planned = self.agreed
-        is_move = planned.goal.value == "move"
+        plan = self.agreed
+        is_move = plan.goal.value == "move"
         parts = []
         if kind is not KeyboardInterrupt:
             parts.append("Until you run it again, the server that clients use may reject writes.")
-        if is_move and planned.master_name and not planned.survey.copies:
+        if is_move and plan.master_name and not plan.survey.uses_copy:
             parts.append("Until you resume or roll back, the new server may not fail over.")
         resume = "To resume:"
-        if is_move and planned.survey.copies:
-            resume = f"If keys were already copied, empty {planned.target} first. To resume:"
-        self.output.aside(
+        if is_move and plan.survey.uses_copy:
+            resume = f"If keys were already copied, empty {plan.target} first. To resume:"
+        self.output.info(
             screen.lines(
                 screen.paragraph(" ".join(("The command did not finish.", *parts))),
-                screen.suggestion(resume, _rerun_command(planned, *self._options(planned))),
-                _rollback_suggestion(planned) if is_move else "",
+                screen.suggestion(resume, _rerun_command(plan, *self._get_rerun_flags(plan))),
+                _rollback_suggestion(plan) if is_move else "",
             )
         )
 
-    def _options(self, planned: "MovePlan") -> tuple[str, ...]:
-        typed = {"--forward": self.forward, "--copy": planned.survey.asked_to_copy}
-        return tuple(option for option, wanted in typed.items() if wanted)
+    def _get_rerun_flags(self, plan: "MovePlan") -> tuple[str, ...]:
+        flags = {"--forward": self.forward, "--copy": plan.survey.asked_to_copy}
+        return tuple(option for option, enabled in flags.items() if enabled)
 
-    def done(self, moved: "Moved") -> None:
+    def print_result(self, moved: "Moved") -> None:
         """Print the result of the migration."""
         self.line.end()
         if self.output.json:
-            self.output.value(_values(moved))
+            self.output.print_json(_values(moved))
         elif moved.done or moved.plan.is_done:
             self.output.text(_text(moved))
 
@@ -251,14 +260,14 @@ _QUESTIONS = {
 }
 
 
-def _rerun_command(planned: "MovePlan", *options: str) -> str:
-    to = () if planned.commands.context else planned.to or ("--to", planned.target)
-    goal = () if planned.goal.value == "move" else (f"--{planned.goal.value}",)
-    return planned.commands.sturdis("migrate", "--from", planned.source, *to, *goal, *options)
+def _rerun_command(plan: "MovePlan", *options: str) -> str:
+    target_args = () if plan.commands.context else plan.to or ("--to", plan.target)
+    goal = () if plan.goal.value == "move" else (f"--{plan.goal.value}",)
+    return plan.commands.sturdis("migrate", "--from", plan.source, *target_args, *goal, *options)
 
 
-def _rollback_suggestion(planned: "MovePlan") -> str:
-    return screen.suggestion("To roll back:", _rerun_command(planned, "--abort"))
+def _rollback_suggestion(plan: "MovePlan") -> str:
+    return screen.suggestion("To roll back:", _rerun_command(plan, "--abort"))
 
 
 TRYING = ("Run a BullMQ test job on the new server. If it fails, nothing is changed.",)
@@ -280,28 +289,28 @@ LEADING_BY_PROXY = ("Disconnect clients. They reconnect to the same address afte
 _TITLES = {"move": "Migration plan", "abort": "Rollback plan", "confirm": "Confirmation plan"}
 
 
-def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
-    survey, goal = planned.survey, planned.goal.value
-    old, new = planned.source, planned.target
-    if planned.master_name:
-        new += f", the master of {planned.master_name}"
+def _plan_text(plan: "MovePlan", *, forward: bool) -> str:
+    survey, goal = plan.survey, plan.goal.value
+    old, new = plan.source, plan.target
+    if plan.master_name:
+        new += f", the master of {plan.master_name}"
     old, new = (
         f"{name} (from {origin})" if origin else name
-        for name, origin in zip((old, new), planned.origins, strict=True)
+        for name, origin in zip((old, new), plan.origins, strict=True)
     )
     jobs = f"{counted(survey.jobs, 'job')} in {counted(len(survey.queues), 'queue')}"
     facts = (
         ("Old server", f"{old}, {survey.source.product}"),
         ("New server", f"{new}, {survey.target.product}"),
-        ("Data", f"{jobs} ({human_bytes(survey.used)})"),
+        ("Data", f"{jobs} ({human_bytes(survey.used_bytes)})"),
         ("Clients", f"{len(survey.clients):,} connected"),
     )
     steps = (
-        *(TRYING if planned.begins else ()),
-        *(f"{capitalized(action)} {what}." for action, what in planned.changes),
+        *(TRYING if plan.begins else ()),
+        *(f"{capitalized(action)} {what}." for action, what in plan.changes),
         *{
-            "move": _move_steps(planned, forward=forward),
-            "abort": _abort_steps(planned),
+            "move": _move_steps(plan, forward=forward),
+            "abort": _abort_steps(plan),
             "confirm": (
                 (
                     "Delete the rollback state from the new server. After this, you can no longer "
@@ -311,29 +320,31 @@ def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
         }[goal],
     )
     numbered = ((f"{number}.", step) for number, step in enumerate(steps, start=1))
-    not_moved = "ACL users, passwords and settings are not migrated. The new server keeps its own."
+    exclusions_note = (
+        "ACL users, passwords and settings are not migrated. The new server keeps its own."
+    )
     return screen.sections(
         screen.headline(_TITLES[goal]),
         screen.fields(facts),
         screen.fields(numbered, screen.INDENT),
-        screen.paragraph(not_moved) if goal == "move" else "",
+        screen.paragraph(exclusions_note) if goal == "move" else "",
     )
 
 
-def _move_steps(planned: "MovePlan", *, forward: bool) -> list[str]:
+def _move_steps(plan: "MovePlan", *, forward: bool) -> list[str]:
     from sturdis.data.migrate.compatibility import why_copied
 
-    survey = planned.survey
-    client_steps = LEADING if planned.forwards else FORWARDING if forward else WAITING
-    if planned.forwards and planned.master_name:
+    survey = plan.survey
+    client_steps = LEADING if plan.forwards else FORWARDING if forward else WAITING
+    if plan.forwards and plan.master_name:
         client_steps = LEADING_BY_PROXY
     steps: list[str] = []
-    if survey.copies:
-        way = " through this machine" if planned.commands.context else ""
+    if survey.uses_copy:
+        route = " through this machine" if plan.commands.context else ""
         why = why_copied(survey.source, survey.target)
-        steps += [*client_steps, f"Copy all keys and functions{way}{why and f', because {why}'}."]
+        steps += [*client_steps, f"Copy all keys and functions{route}{why and f', because {why}'}."]
     else:
-        if planned.master_name:
+        if plan.master_name:
             steps.append("Suspend failovers of the new server until it accepts writes.")
         steps += ["Replicate all data to the new server while jobs keep running.", *client_steps]
     steps.append(
@@ -345,10 +356,10 @@ def _move_steps(planned: "MovePlan", *, forward: bool) -> list[str]:
     return steps
 
 
-def _abort_steps(planned: "MovePlan") -> list[str]:
-    old = planned.seen.source
+def _abort_steps(plan: "MovePlan") -> list[str]:
+    old = plan.seen.source
     steps = ["Replicate any missing writes back to the old server."]
-    if planned.seen.writer.value == "target" and not (old.can_load or old.can_resume):
+    if plan.seen.writer.value == "target" and not (old.can_load or old.can_resume):
         steps = [
             *([] if old.is_empty else ["Delete the old server's data from before the migration."]),
             "Wait for you to stop the new server's clients, workers first.",
@@ -360,49 +371,51 @@ def _abort_steps(planned: "MovePlan") -> list[str]:
 _RESULTS = {"move": "Migrated", "abort": "Rolled back", "confirm": "Migration confirmed"}
 
 
-def _text(moved: "Moved") -> str:
-    planned, goal = moved.plan, moved.plan.goal.value
-    current, previous = planned.target, planned.source
+def _text(result: "Moved") -> str:
+    plan, goal = result.plan, result.plan.goal.value
+    current, previous = plan.target, plan.source
     if goal == "abort":
         current, previous = previous, current
-    name = planned.pod if planned.pod and previous == planned.source else previous
-    if not moved.done:
+    name = plan.pod if plan.pod and previous == plan.source else previous
+    if not result.done:
         return screen.headline(f"Nothing to do: {current} already accepts writes.")
-    kept = f"The old server, now on port {moved.spare_port}," if moved.spare_port else name
+    server_label = (
+        f"The old server, now on port {result.spare_port}," if result.spare_port else name
+    )
     details = screen.lines(
         screen.paragraph(
-            f"{kept} keeps its data{'' if moved.still_open else ' and is read-only'}."
+            f"{server_label} keeps its data{'' if result.still_open else ' and is read-only'}."
         ),
-        f"Writes were paused for {moved.paused:.2f}s." if moved.paused else "",
+        f"Writes were paused for {result.paused:.2f}s." if result.paused else "",
     )
-    color = "yellow" if moved.strays or moved.astray else "green"
+    color = "yellow" if result.strays or result.astray else "green"
     return screen.sections(
         screen.lines(
             screen.headline(f"{_RESULTS[goal]}: {current} accepts writes.", color), details
         ),
-        screen.lines(*_warnings(moved, name, is_forgetful=previous in moved.forgetful)),
-        _next_steps(moved) if goal == "move" else "",
+        screen.lines(*_warnings(result, name, is_forgetful=previous in result.forgetful)),
+        _next_steps(result) if goal == "move" else "",
     )
 
 
-def _warnings(moved: "Moved", name: str, *, is_forgetful: bool) -> Iterator[str]:
+def _warnings(result: "Moved", name: str, *, is_forgetful: bool) -> Iterator[str]:
     """Yield warnings about the remaining risks on the previous server, `name`."""
-    if moved.strays:
+    if result.strays:
         yield screen.problem(
             "warning",
             "",
-            f"{counted(moved.strays, 'job was', 'jobs were')} added to {name} after the switch "
+            f"{counted(result.strays, 'job was', 'jobs were')} added to {name} after the switch "
             "and not migrated",
         )
-    if moved.still_open:
+    if result.still_open:
         yield screen.problem(
             "warning", "", f"cannot make {name} read-only", fix="make sure that no client uses it"
         )
-    if moved.astray:
+    if result.astray:
         yield screen.problem(
             "warning",
             "",
-            f"clients are still connected to {name}: {listed(moved.astray, 5)}",
+            f"clients are still connected to {name}: {listed(result.astray, 5)}",
             fix="check that they use the redirected Service, then restart them. They may use "
             "another address, or their node may be slow to apply changes to Services",
         )
@@ -415,41 +428,41 @@ def _warnings(moved: "Moved", name: str, *, is_forgetful: bool) -> Iterator[str]
         )
 
 
-def _next_steps(moved: "Moved") -> str:
-    planned = moved.plan
+def _next_steps(result: "Moved") -> str:
+    plan = result.plan
     return screen.lines(
-        screen.suggestion("Get the new connection settings for your clients:", _connect(planned)),
+        screen.suggestion("Get the new connection settings for your clients:", _connect(plan)),
         screen.suggestion(
-            "When everything works, make the migration final:", _rerun_command(planned, "--confirm")
+            "When everything works, make the migration final:", _rerun_command(plan, "--confirm")
         ),
         # There is no rollback to an old server that may have taken writes.
-        "" if moved.still_open else _rollback_suggestion(planned),
+        "" if result.still_open else _rollback_suggestion(plan),
     )
 
 
-def _connect(planned: "MovePlan") -> str:
-    place = () if planned.commands.context else planned.to[1:] or (planned.target,)
-    return planned.commands.sturdis("connect", *place)
+def _connect(plan: "MovePlan") -> str:
+    target_args = () if plan.commands.context else plan.to[1:] or (plan.target,)
+    return plan.commands.sturdis("connect", *target_args)
 
 
-def _values(moved: "Moved") -> dict[str, object]:
-    planned = moved.plan
+def _values(result: "Moved") -> dict[str, object]:
+    plan = result.plan
     return {
-        "goal": planned.goal.value,
-        "from": planned.source,
-        "to": planned.target,
-        "target": planned.target,
-        "done": moved.done,
-        "nothing_to_do": planned.is_done,
-        "paused_seconds": round(moved.paused, 3),
-        "queues": len(planned.survey.queues),
-        "jobs": planned.survey.jobs,
-        "clients": len(planned.survey.clients),
-        "left_behind": moved.strays,
-        "astray": list(moved.astray),
-        "forgetful": list(moved.forgetful),
-        "changes": [" ".join(change) for change in planned.changes],
-        "copies": planned.survey.copies,
-        "replicas": planned.survey.replicas[0],
-        "warnings": list(planned.warnings),
+        "goal": plan.goal.value,
+        "from": plan.source,
+        "to": plan.target,
+        "target": plan.target,
+        "done": result.done,
+        "nothing_to_do": plan.is_done,
+        "paused_seconds": round(result.paused, 3),
+        "queues": len(plan.survey.queues),
+        "jobs": plan.survey.jobs,
+        "clients": len(plan.survey.clients),
+        "left_behind": result.strays,
+        "astray": list(result.astray),
+        "forgetful": list(result.forgetful),
+        "changes": [" ".join(change) for change in plan.changes],
+        "copies": plan.survey.uses_copy,
+        "replicas": plan.survey.replicas[0],
+        "warnings": list(plan.warnings),
     }

@@ -53,7 +53,7 @@ def command(
     """
     from sturdis.health.probe import run
 
-    request, spec = place.request(output, target, "probe", *queues)
+    request, spec = place.resolve_target_and_spec(output, target, "probe", *queues)
     result = run.probe(queues, request, seconds=seconds, spec=spec)
     if result.replica_of:
         output.warning(
@@ -61,8 +61,8 @@ def command(
         )
     if output.json:
         verdicts = [_values(verdict) for verdict in result.queues]
-        coverage = result.coverage.values()
-        output.value({"target": result.target, "queues": verdicts, "coverage": coverage})
+        coverage = result.coverage.to_dict()
+        output.print_json({"target": result.target, "queues": verdicts, "coverage": coverage})
     else:
         output.text(
             screen.fields(

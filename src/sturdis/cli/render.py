@@ -89,17 +89,21 @@ def command(
     from sturdis.deploy.gitops import run
 
     if stdout or form:
-        of_folders = {"--check": check, "--output": folder is not None}
+        directory_options = {"--check": check, "--output": folder is not None}
         is_writing = form == "compose" and not stdout
-        printing = "--stdout" if form in {None, "compose"} and stdout else "--as"
-        _refuse_together(printing, {"--helm": helm} | ({} if is_writing else of_folders))
-    agree = None if check else functools.partial(_agree, output, yes)
+        output_option = "--stdout" if form in {None, "compose"} and stdout else "--as"
+        _refuse_together(
+            output_option, {"--helm": helm} | ({} if is_writing else directory_options)
+        )
+    confirm = None if check else functools.partial(_agree, output, yes)
     if form == "compose":
         from sturdis.model.spec.load import load_spec
 
         spec = load_spec(spec_file, environment)
         if folder is not None or check:
-            plan = run.render_compose(folder or Path(), spec, environment=environment, agree=agree)
+            plan = run.render_compose(
+                folder or Path(), spec, environment=environment, agree=confirm
+            )
             return _report(output, plan, check)
         _print_compose(output, spec, environment)
     elif form:
@@ -108,7 +112,7 @@ def command(
         _print_deployment(output, spec_file, environment)
     else:
         plan = run.render(
-            folder or Path(), spec_file=spec_file, environment=environment, agree=agree, helm=helm,
+            folder or Path(), spec_file=spec_file, environment=environment, agree=confirm, helm=helm,
             commands=typed_spec(spec_file, None),
         )  # fmt: skip
         return _report(output, plan, check)
@@ -120,7 +124,7 @@ def _report(output: Output, plan: "RenderPlan", check: bool) -> int:
     from sturdis.deploy.gitops import tree
 
     if output.json:
-        output.value(_values(plan))
+        output.print_json(_values(plan))
         return errors.CHECK_FAILED if check and plan.changes else errors.OK
     for warning in plan.warnings:
         plan_screen.warn(output, warning)
@@ -128,10 +132,10 @@ def _report(output: Output, plan: "RenderPlan", check: bool) -> int:
         for warning in (*plan.problems, *plan.notes):
             plan_screen.warn(output, warning)
     text = "\n".join(tree.difference(plan)) if check else _written_text(plan)
-    where = "The current directory" if plan.folder == "." else plan.folder
-    output.text(text or screen.headline(f"{where} is up to date", "green"))
+    location = "The current directory" if plan.folder == "." else plan.folder
+    output.text(text or screen.headline(f"{location} is up to date", "green"))
     if check and plan.changes:
-        output.aside(screen.DRY_RUN)
+        output.info(screen.DRY_RUN)
         return errors.CHECK_FAILED
     return errors.OK
 
@@ -143,8 +147,8 @@ def _written_text(plan: "RenderPlan") -> str:
         for change in plan.changes
         if change.path != plan.sums_path
     ]
-    where = "the current directory" if plan.folder == "." else plan.folder
-    headline = f"Updated {counted(len(rows), 'file')} in {where}"
+    location = "the current directory" if plan.folder == "." else plan.folder
+    headline = f"Updated {counted(len(rows), 'file')} in {location}"
     return screen.sections(
         screen.headline(headline, "green") if rows else "",
         screen.table(("Change", "File"), rows),
@@ -153,12 +157,12 @@ def _written_text(plan: "RenderPlan") -> str:
     )
 
 
-def _refuse_together(printing: str, given: "Mapping[str, bool]") -> None:
-    if other := next((option for option, is_given in given.items() if is_given), None):
+def _refuse_together(output_option: str, flags: "Mapping[str, bool]") -> None:
+    if other := next((option for option, is_given in flags.items() if is_given), None):
         raise UsageError(
             "usage",
-            f"{other} cannot be combined with {printing}",
-            why=f"{printing} selects a different kind of output",
+            f"{other} cannot be combined with {output_option}",
+            why=f"{output_option} selects a different kind of output",
             do="remove one of the two options",
         )
 
@@ -173,7 +177,7 @@ def _print_deployment(output: Output, spec_file: Path | None, environment: str |
 
 def _print(output: Output, manifests: "Sequence[Manifest]", *, compact: bool = False) -> None:
     if output.json:
-        output.value(list(manifests))
+        output.print_json(list(manifests))
         return
     from sturdis.model.render import yamltext
 
@@ -184,7 +188,7 @@ def _print_compose(output: Output, spec: "Spec", environment: str | None) -> Non
     from sturdis.deploy.gitops import compose
 
     if output.json:
-        output.value(compose.model(spec))
+        output.print_json(compose.model(spec))
     else:
         output.text(compose.text(spec, environment).removesuffix("\n"))
     for warning in compose.warnings(spec):

@@ -124,7 +124,7 @@ def _jobs_in_all(plan: "Plan") -> str:
 
 def plan_text(plan: "Plan") -> str:
     """Return the plan as text."""
-    also = f"{plan.original} will get the same data in its own format."
+    original_note = f"{plan.original} will get the same data in its own format."
     return screen.sections(
         screen.lines(
             screen.headline(f"Repair plan for {plan.folder}"),
@@ -141,7 +141,7 @@ def plan_text(plan: "Plan") -> str:
             screen.lines(
                 "Incremental files have no checksum, so bit flips inside values cannot be "
                 "detected.",
-                also if plan.repairs_original else "",
+                original_note if plan.repairs_original else "",
                 f"Before anything is changed, the whole directory is backed up to {plan.keep}.",
             )
         ),
@@ -277,16 +277,16 @@ def _appended(plan: "Plan") -> Iterator[str]:
         name, key = resolution.words[0], resolution.words[1]
         kinds.setdefault((name, key.rpartition(b":")[2]), []).append(resolution)
     for first, *others in list(kinds.values())[: 2 * SHOWN]:
-        more = f" and {counted(len(others), 'similar command')}" if others else ""
-        yield f"Append {first}{more} ({first.why})."
+        suffix = f" and {counted(len(others), 'similar command')}" if others else ""
+        yield f"Append {first}{suffix} ({first.why})."
     if hidden := sum(map(len, list(kinds.values())[2 * SHOWN :])):
         yield f"Append {counted(hidden, 'more command')}. Use --json to see them all."
 
 
 def _summarized(messages: Sequence[str]) -> Iterator[str]:
     counts = Counter(messages)
-    for message, times in islice(counts.items(), SHOWN):
-        yield message if times == 1 else f"{message} ({times} times)"
+    for message, count in islice(counts.items(), SHOWN):
+        yield message if count == 1 else f"{message} ({count} times)"
     if (hidden := len(counts) - SHOWN) > 0:
         yield f"and {hidden} more"
 
@@ -427,20 +427,24 @@ def command(
         return
     from sturdis.data.repair import run
 
-    typed = ("repair", str(data), *option_words({"--server": server, "--keep": str(keep or "")}))
-    assumed = () if assume_database is None else ("--assume-database", str(assume_database))
+    rerun_args = (
+        "repair",
+        str(data),
+        *option_words({"--server": server, "--keep": str(keep or "")}),
+    )
+    database_args = () if assume_database is None else ("--assume-database", str(assume_database))
 
-    def agree(plan: "Plan") -> bool:
+    def confirm(plan: "Plan") -> bool:
         output.text(plan_text(plan), err=True)
         if yes:
-            _require_database(plan, typed)
-        do = _without_prompt(*typed, *assumed)
-        cli_output.ask("Apply this repair?", yes=yes, refused="nothing was changed", do=do)
+            _require_database(plan, rerun_args)
+        advice = _without_prompt(*rerun_args, *database_args)
+        cli_output.ask("Apply this repair?", yes=yes, refused="nothing was changed", do=advice)
         return True
 
-    repaired = run.repair(
+    result = run.repair(
         data,
-        agree=agree,
+        agree=confirm,
         dry_run=dry_run,
         server=server,
         keep=keep,
@@ -448,34 +452,34 @@ def command(
         assume_database=assume_database,
     )
     if output.json:
-        output.value(result_values(repaired))
+        output.print_json(result_values(result))
     else:
-        output.text(result_text(repaired, dry_run=dry_run, server=server))
+        output.text(result_text(result, dry_run=dry_run, server=server))
 
 
-def _without_prompt(*words: str) -> str:
-    return f"to continue without a prompt, add --yes:\n  {PLAIN.sturdis(*words, '--yes')}"
+def _without_prompt(*args: str) -> str:
+    return f"to continue without a prompt, add --yes:\n  {PLAIN.sturdis(*args, '--yes')}"
 
 
 def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | None) -> None:
     """Restore the backup of the last repair."""
     from sturdis.data.repair import undo
 
-    def agree(plan: "Undone") -> bool:
+    def confirm(plan: "Undone") -> bool:
         if dry_run:
             return False
         output.text(undone_text(plan), err=True)
-        typed = option_words({"--keep": str(keep or "")})
-        do = _without_prompt("repair", "--undo", str(data), *typed)
-        cli_output.ask("Undo the repair?", yes=yes, refused="nothing was changed", do=do)
+        rerun_args = option_words({"--keep": str(keep or "")})
+        advice = _without_prompt("repair", "--undo", str(data), *rerun_args)
+        cli_output.ask("Undo the repair?", yes=yes, refused="nothing was changed", do=advice)
         return True
 
-    undone = undo.undo(data, agree=agree, keep=keep, tell=show_copying)
+    result = undo.undo(data, agree=confirm, keep=keep, tell=show_copying)
     values = {
-        "folder": undone.folder,
-        "done": undone.done,
-        "from": undone.source,
-        "copy": undone.keep,
+        "folder": result.folder,
+        "done": result.done,
+        "from": result.source,
+        "copy": result.keep,
     }
-    note = screen.DRY_RUN if dry_run and undone.source else ""
-    output.answer(values, screen.sections(undone_text(undone), note))
+    note = screen.DRY_RUN if dry_run and result.source else ""
+    output.print_result(values, screen.sections(undone_text(result), note))

@@ -31,9 +31,9 @@ def show(output: Output, spec_file: Path | None, environment: str | None) -> Non
 
     file = load.load_spec_file(spec_file)
     if output.json:
-        values = msgspec.to_builtins(file.deployment(environment).spec)
-        differing = file.overlays if environment is None else {}
-        output.value(values | {environments.KEY: differing})
+        values = msgspec.to_builtins(file.get_deployment(environment).spec)
+        overlays = file.overlays if environment is None else {}
+        output.print_json(values | {environments.KEY: overlays})
     else:
         output.text(specshow.annotated(file, environment))
 
@@ -49,7 +49,7 @@ def schema(output: Output) -> None:
     from sturdis.model.spec import schema as specschema
 
     if output.json:
-        output.value(specschema.schema())
+        output.print_json(specschema.schema())
     else:
         import json
 

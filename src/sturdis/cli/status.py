@@ -31,14 +31,14 @@ def command(output: Output) -> int:
 
     statuses = background.look()
     if output.json:
-        output.value([_values(status) for status in statuses])
+        output.print_json([_values(status) for status in statuses])
     elif statuses:
         output.text(screen.sections(*map(_text, statuses)))
     else:
         start = screen.suggestion("Start one in the background:", f"{sturdis()} up -d")
         output.text(screen.sections(screen.headline("No local server is running"), start))
-    is_well = not any(status.trouble or _members(status)["stopped"] for status in statuses)
-    return OK if statuses and is_well else CHECK_FAILED
+    is_healthy = not any(status.trouble or _members(status)["stopped"] for status in statuses)
+    return OK if statuses and is_healthy else CHECK_FAILED
 
 
 def _members(status: "Status") -> dict[str, list[str]]:

@@ -79,7 +79,7 @@ def command(
     spec = place.spec
     try:
         report = run.verify(
-            place.anywhere(output, target, "verify"),
+            place.resolve_target(output, target, "verify"),
             spec=spec,
             metrics_url=metrics_url,
             read_only=read_only or (dry_run and not restart),
@@ -116,7 +116,7 @@ def _refuse_both(*, read_only: bool, write: bool) -> None:
 
 def _print(output: Output, report: "ServerReport", junit: str | None, *, verbose: bool) -> None:
     if output.json:
-        output.value(_values(report))
+        output.print_json(_values(report))
     else:
         from sturdis.cli import verify_screen
 
@@ -136,14 +136,14 @@ def _write_error(output: Output, junit: str | None, error: SturdisError) -> None
 
     try:
         files.write_whole(junit, junit_xml.of_error(error))
-    except OutputError as second:
-        output.warning(f"{second.what}: {second.why}")
+    except OutputError as write_error:
+        output.warning(f"{write_error.what}: {write_error.why}")
 
 
 def _announce(output: Output, server: str, *, asks: bool) -> None:
     """Print the server about to be changed. In JSON mode, do so only before a prompt."""
     if asks or not output.json:
-        output.aside(f"Server: {server}")
+        output.info(f"Server: {server}")
 
 
 class _DryRunError(Exception):
@@ -158,12 +158,12 @@ def _agree(output: Output, yes: bool, dry_run: bool, plan: "RestartPlan") -> Non
         _DryRunError: The plan was only to be shown.
     """
     if dry_run:
-        output.answer({"target": plan.target, "dry_run": True, "plan": str(plan)}, str(plan))
+        output.print_result({"target": plan.target, "dry_run": True, "plan": str(plan)}, str(plan))
         raise _DryRunError
     output.text(str(plan), err=True)
-    refused = "the server was not restarted"
-    do = f"to restart it without being asked, run:\n  {plan.agreed}"
-    cli_output.ask("Restart it?", yes=yes, refused=refused, do=do)
+    decline_message = "the server was not restarted"
+    advice = f"to restart it without being asked, run:\n  {plan.agreed}"
+    cli_output.ask("Restart it?", yes=yes, refused=decline_message, do=advice)
 
 
 def _values(report: "ServerReport") -> dict[str, object]:
@@ -171,7 +171,7 @@ def _values(report: "ServerReport") -> dict[str, object]:
         "target": report.target,
         "origin": report.origin,
         "verdict": report.verdict.value,
-        "coverage": report.coverage.values(),
+        "coverage": report.coverage.to_dict(),
         "nodes": [{"target": node.target, "verdict": node.verdict.value} for node in report.nodes],
         "checks": [
             {

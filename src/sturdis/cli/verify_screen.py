@@ -63,8 +63,8 @@ def _problems(problems: Sequence[Finding]) -> Iterator[str]:
     causes = {finding.check for finding in problems if not finding.cause}
     for finding in problems:
         if finding.cause not in causes:
-            repeats = [other for other in problems if other.cause == finding.check]
-            yield screen.lines(_problem(finding), *_same_cause(repeats))
+            dependents = [other for other in problems if other.cause == finding.check]
+            yield screen.lines(_problem(finding), *_same_cause(dependents))
 
 
 def _problem(finding: Finding) -> str:
@@ -78,12 +78,12 @@ def _problem(finding: Finding) -> str:
     )
 
 
-def _same_cause(repeats: Sequence[Finding]) -> Iterator[str]:
+def _same_cause(dependents: Sequence[Finding]) -> Iterator[str]:
     for verdict, label in (
         (Verdict.FAIL, "Also failed for this reason"),
         (Verdict.UNKNOWN, "Could not be checked for this reason"),
     ):
-        if names := [finding.check for finding in repeats if finding.verdict is verdict]:
+        if names := [finding.check for finding in dependents if finding.verdict is verdict]:
             yield screen.paragraph(f"{label}: {', '.join(names)}", screen.INDENT)
 
 
@@ -112,8 +112,8 @@ def _without_problem(finding: Finding) -> str:
 
 def _remarks(report: ServerReport) -> Iterator[str]:
     if report.nodes:
-        checked = counted(len(report.nodes), "master was", "masters were")
-        remark = f"Redis Cluster: {checked} checked."
+        master_count = counted(len(report.nodes), "master was", "masters were")
+        remark = f"Redis Cluster: {master_count} checked."
         if len(report.nodes) < report.coverage.nodes:
             remark += (
                 " Checks that passed there count as unknown, because other masters could not be "
@@ -139,5 +139,5 @@ def _counts(findings: Sequence[Finding], ignored: int) -> str:
         (counts[Verdict.NOT_APPLICABLE] - skipped, "not applicable"),
         (skipped, f"skipped ({'it needs' if skipped == 1 else 'they need'} --write)"),
     )
-    shown = (f"{count} {label}" for count, label in others if count)
-    return ", ".join((f"{counts[Verdict.PASS]} passed", *shown))
+    parts = (f"{count} {label}" for count, label in others if count)
+    return ", ".join((f"{counts[Verdict.PASS]} passed", *parts))

@@ -157,12 +157,17 @@ def command(
 
     _check_options(every, (test, once, silence is not None), listens_once=bool(listen and once))
     spec = place.spec
-    target_request = partial(place.anywhere, output, target, "watch")
+    target_request = partial(place.resolve_target, output, target, "watch")
     if silence is not None:
         return _silence(output, silence, [state] if state else _folders(target_request(), spec))
-    notified, beat = destinations(notify, heartbeat)
-    accepted, deployment = _accepted(output, ignore, spec), deployment_of(spec, name, link, board)
-    settings = Settings(every, notified, beat, state, archive, accepted, repeat, error_texts)
+    notify_urls, ping_url = destinations(notify, heartbeat)
+    ignore_rules, deployment = (
+        _accepted(output, ignore, spec),
+        deployment_of(spec, name, link, board),
+    )
+    settings = Settings(
+        every, notify_urls, ping_url, state, archive, ignore_rules, repeat, error_texts
+    )
     settings = replace(settings, expect=stated(expect, spec), deployment=deployment)
     settings = replace(settings, spec_error="" if spec else _spec_error())
     if test:
@@ -172,8 +177,8 @@ def command(
         return _run_once(output, watcher) if once else _run(output, watcher, settings)
 
 
-def _check_options(every: float | None, modes: Sequence[bool], *, listens_once: bool) -> None:
-    if every is not None and not SHORTEST_SECONDS <= every <= LONGEST_SECONDS:
+def _check_options(interval: float | None, modes: Sequence[bool], *, listens_once: bool) -> None:
+    if interval is not None and not SHORTEST_SECONDS <= interval <= LONGEST_SECONDS:
         raise click.BadParameter("the interval must be between 1s and 1d.", param_hint="'--every'")
     if sum(modes) > 1 or listens_once:
         raise click.UsageError(
@@ -192,14 +197,14 @@ def _spec_error() -> str:
 def _accepted(output: Output, ignore: Sequence[str], spec: "Spec | None") -> Sequence[str]:
     from sturdis.health.watch.judge import ids
 
-    accepted = with_spec(output, ignore, spec)
-    for warning in ids.misspelled_ids(accepted):
+    ignore_rules = with_spec(output, ignore, spec)
+    for warning in ids.misspelled_ids(ignore_rules):
         output.warning(warning)
-    return accepted
+    return ignore_rules
 
 
 def _run_once(output: Output, watcher: "Watcher") -> int:
-    view = watcher.round()
+    view = watcher.run_check()
     _print_news(output, view)
     return OK if view.is_delivered and not view.is_heartbeat_lost else CHECK_FAILED
 
@@ -231,8 +236,10 @@ def _folders(request: "TargetRequest | ClusterRequest", spec: "Spec | None") -> 
     from sturdis.model.target import TargetRequest
 
     names = [pinned(request, spec).name]
-    if isinstance(request, TargetRequest) and (up := locate(request, reads_only=True).running):
-        names.append(name_beside_up(up.at))
+    if isinstance(request, TargetRequest) and (
+        local_server := locate(request, reads_only=True).running
+    ):
+        names.append(name_beside_up(local_server.at))
     return [default_folder(name) for name in names]
 
 
@@ -257,7 +264,7 @@ def _silence(output: Output, seconds: float, candidates: Sequence[Path]) -> int:
     for folder in folders:
         silence.request(folder, until)
     if output.json:
-        output.value({"silenced_until": shown_time(until) if seconds else None})
+        output.print_json({"silenced_until": shown_time(until) if seconds else None})
     elif seconds:
         output.text(f"Alerts are muted until {shown_time(until)}. Open alerts are sent then.")
     else:
@@ -273,7 +280,7 @@ def _page(output: Output, watcher: "Watcher", listen: tuple[str, int] | None) ->
     from sturdis.health.watch.page.server import PASSWORD_VARIABLE, Page
 
     with Page(watcher, *listen, os.environ.get(PASSWORD_VARIABLE)) as page:
-        output.aside(f"The dashboard is at {page.url} and the metrics are at {page.url}metrics")
+        output.info(f"The dashboard is at {page.url} and the metrics are at {page.url}metrics")
         yield
 
 
@@ -294,8 +301,8 @@ def _test(output: Output, settings: "Settings") -> int:
         )
     failures = send_test(settings, "sturdis watch")
     if output.json:
-        sent = [{"name": name, "error": why or None} for name, why in failures.items()]
-        output.value({"destinations": sent})
+        results = [{"name": name, "error": why or None} for name, why in failures.items()]
+        output.print_json({"destinations": results})
     else:
         for name, why in failures.items():
             output.text(f"{name}: {f'failed: {why}' if why else 'delivered'}")
@@ -305,10 +312,10 @@ def _test(output: Output, settings: "Settings") -> int:
 class _Printer:
     """Prints each check's alerts, plus a one-time summary of load and unavailable checks."""
 
-    def __init__(self, output: Output, watcher: "Watcher", accepted: Sequence[str]) -> None:
-        self._output, self._accepted, self._has_shown_cost = output, accepted, False
+    def __init__(self, output: Output, watcher: "Watcher", ignore_rules: Sequence[str]) -> None:
+        self._output, self._ignore_rules, self._has_shown_cost = output, ignore_rules, False
         view = watcher.view
-        output.aside(
+        output.info(
             f"Watching {view.target} every {view.every:g}s. State directory: {watcher.folder.path}"
         )
 
@@ -318,22 +325,22 @@ class _Printer:
         output = self._output
         if not self._has_shown_cost and (view.memory or view.queues):
             self._has_shown_cost = True
-            a_day = float(f"{view.expected_commands * 86_400 / view.every:.2g}")
-            output.aside(
+            commands_per_day = float(f"{view.expected_commands * 86_400 / view.every:.2g}")
+            output.info(
                 f"Found {counted(len(view.queues), 'queue')}. Estimated load: about "
-                f"{view.expected_commands:,} commands per check, or {a_day:,.0f} commands a day. "
+                f"{view.expected_commands:,} commands per check, or {commands_per_day:,.0f} commands a day. "
                 "Each queue with a new problem adds several hundred commands per check."
             )
             for reason in view.unseen:
-                output.aside(f"Could not be checked: {reason}")
+                output.info(f"Could not be checked: {reason}")
             if view.coverage and view.coverage.is_complete:
                 queues = [snapshot.queue for snapshot in view.snapshots]
-                for warning in misspelled_queues(self._accepted, queues):
+                for warning in misspelled_queues(self._ignore_rules, queues):
                     output.warning(warning)
         _print_news(output, view)
 
 
 def _print_news(output: Output, view: "View") -> None:
     if view.told:
-        message = view.deployment.message(view.target, view.told)
-        output.value(message.values()) if output.json else output.text(f"{message.body}\n")
+        message = view.deployment.build_message(view.target, view.told)
+        output.print_json(message.to_dict()) if output.json else output.text(f"{message.body}\n")

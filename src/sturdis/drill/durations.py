@@ -24,7 +24,7 @@ def convert(text: Text, model: type) -> tuple[Text, list[Problem]]:
                 try:
                     return _in_unit(value, extra[PER_SECOND], kind.type)
                 except ValueError as error:
-                    problems.append(Problem(text.line(path), f"{dotted(path)}: {error}"))
+                    problems.append(Problem(text.get_line_number(path), f"{dotted(path)}: {error}"))
             case inspect.TupleType(item_types=kinds), list() if len(kinds) == len(value):
                 pairs = enumerate(zip(value, kinds, strict=True))
                 return [visit(item, inner, (*path, index)) for index, (item, inner) in pairs]

@@ -124,18 +124,18 @@ def _release(step: steps.EndProcess | steps.ResumeProcess) -> None:
 
 
 def _remove_table(family: str, name: str) -> None:
-    listed = subprocess.run(
+    result = subprocess.run(
         ["nft", "list", "table", family, name], capture_output=True, check=False
     )
-    if listed.returncode == 0:
+    if result.returncode == 0:
         _run(["nft", "delete", "table", family, name])
 
 
 def _set_configuration(step: steps.SetConfiguration) -> None:
     address = addresses.parse(step.address)
     password = os.environ.get(PASSWORD_VARIABLE)
-    with Link(replace(address, password=address.password or password)) as link:
-        reply = link.call("CONFIG", "SET", step.name, step.value)
+    with Link(replace(address, password=address.password or password)) as conn:
+        reply = conn.call("CONFIG", "SET", step.name, step.value)
     if isinstance(reply, ErrorReply):
         raise not_undone(step, reply.text)
 
@@ -190,12 +190,12 @@ class Journal(AbstractContextManager["Journal"]):
             self._file = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         except OSError as error:
             raise _lost(self.path, error) from error
-        with ExitStack() as unless_claimed:
-            unless_claimed.callback(os.close, self._file)
-            self._claim(folder)
-            unless_claimed.pop_all()
+        with ExitStack() as cleanup:
+            cleanup.callback(os.close, self._file)
+            self._lock_and_load(folder)
+            cleanup.pop_all()
 
-    def _claim(self, folder: Path) -> None:
+    def _lock_and_load(self, folder: Path) -> None:
         """Lock the file and load any pending steps left by an earlier process."""
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -208,9 +208,9 @@ class Journal(AbstractContextManager["Journal"]):
             os.truncate(self._file, content.rfind(b"\n") + 1)  # Drop any partial last line.
         except OSError as error:
             raise _lost(self.path, error) from error
-        self._open = {noted.number: noted for noted in steps.still_open(content)}
-        self._damaged = steps.damaged(content)
-        self._next = max(self._open, default=0) + 1
+        self._pending_steps = {entry.number: entry for entry in steps.still_open(content)}
+        self._damaged_lines = steps.damaged(content)
+        self._next_number = max(self._pending_steps, default=0) + 1
 
     def note(self, step: Step) -> int:
         """Record an undo step and return its number. Call this before making the change.
@@ -219,16 +219,16 @@ class Journal(AbstractContextManager["Journal"]):
             DrillError: `drill.log_lost`. The caller must not make the change.
         """
         with self._lock:
-            noted = StepNoted(self._next, step)
-            self._next += 1
-            self._write(steps.encode(noted))
-            self._open[noted.number] = noted
-            return noted.number
+            entry = StepNoted(self._next_number, step)
+            self._next_number += 1
+            self._write(steps.encode(entry))
+            self._pending_steps[entry.number] = entry
+            return entry.number
 
-    def undone(self, number: int) -> None:
+    def mark_undone(self, number: int) -> None:
         """Mark a step as done without running it. A second call does nothing."""
         with self._lock:
-            if self._open.pop(number, None):
+            if self._pending_steps.pop(number, None):
                 self._write(steps.encode(StepUndone(number)))
 
     def undo(self, number: int) -> None:
@@ -238,9 +238,9 @@ class Journal(AbstractContextManager["Journal"]):
             DrillError: `drill.not_undone`.
         """
         with self._lock:
-            if noted := self._open.get(number):
-                undo_step(noted.step)
-                self.undone(number)
+            if entry := self._pending_steps.get(number):
+                undo_step(entry.step)
+                self.mark_undone(number)
 
     def undo_all(self, notify: Callable[[Step], None] = lambda _step: None) -> None:
         """Run all open steps in reverse order, calling `notify` for each that succeeds.
@@ -252,15 +252,15 @@ class Journal(AbstractContextManager["Journal"]):
                 `drill.log_damaged` if a journal line cannot be parsed.
         """
         failed: list[SturdisError] = []
-        for number in sorted(self._open, reverse=True):
-            step = self._open[number].step
+        for number in sorted(self._pending_steps, reverse=True):
+            step = self._pending_steps[number].step
             try:
                 self.undo(number)
                 notify(step)
             except SturdisError as error:
                 failed.append(error)
-        if self._damaged:
-            failed.append(_damaged(self.path, self._damaged))
+        if self._damaged_lines:
+            failed.append(_damaged(self.path, self._damaged_lines))
         refuse_failed(failed)
 
     def close(self, notify: Callable[[Step], None] = lambda _step: None) -> None:

@@ -53,12 +53,12 @@ class History:
     """The job's copies in Redis: usually one, none if it is gone, several after a double add."""
 
     @property
-    def there(self) -> bool:
+    def was_added(self) -> bool:
         """Whether the job ran or exists in Redis, even if it was never acknowledged."""
         return bool(self.started or self.failed_on_purpose or self.done or self.surveyed)
 
     @property
-    def ran(self) -> tuple[Started | FailedOnPurpose | Done, ...]:
+    def worker_events(self) -> tuple[Started | FailedOnPurpose | Done, ...]:
         """All events that workers logged for the job."""
         return (*self.started, *self.failed_on_purpose, *self.done)
 
@@ -72,35 +72,38 @@ class History:
         return max((event.at for event in sightings if event), default=0)
 
     @property
-    def due(self) -> int:
+    def due_at(self) -> int:
         """The job's earliest start time in epoch milliseconds, or 0 if unknown."""
         return self.intent.at + self.intent.delay if self.intent else 0
 
 
 def by_job(events: Iterable[Event], survey: Survey) -> Mapping[str, History]:
     """Return the history of every job in the events or the final scan, keyed by UUID."""
-    logged: defaultdict[str, list[JobEvent]] = defaultdict(list)
+    events_by_uuid: defaultdict[str, list[JobEvent]] = defaultdict(list)
     for event in events:
         if not isinstance(event, ServerEvent):
-            logged[event.uuid].append(event)
-    surveyed: defaultdict[str, list[SurveyedJob]] = defaultdict(list)
+            events_by_uuid[event.uuid].append(event)
+    copies_by_uuid: defaultdict[str, list[SurveyedJob]] = defaultdict(list)
     for job in survey.jobs:
-        surveyed[job.uuid].append(job)
-    return {uuid: _history(uuid, logged[uuid], surveyed[uuid]) for uuid in {*logged, *surveyed}}
+        copies_by_uuid[job.uuid].append(job)
+    return {
+        uuid: _history(uuid, events_by_uuid[uuid], copies_by_uuid[uuid])
+        for uuid in {*events_by_uuid, *copies_by_uuid}
+    }
 
 
-def _history(uuid: str, logged: list[JobEvent], surveyed: list[SurveyedJob]) -> History:
-    logged.sort(key=_sort_key)
+def _history(uuid: str, events: list[JobEvent], copies: list[SurveyedJob]) -> History:
+    events.sort(key=_sort_key)
     return History(
         uuid=uuid,
-        intent=next((event for event in logged if isinstance(event, Intent)), None),
-        acknowledged=next((event for event in logged if isinstance(event, Acknowledged)), None),
-        rejected=next((event for event in logged if isinstance(event, Rejected)), None),
-        in_doubt=next((event for event in logged if isinstance(event, InDoubt)), None),
-        started=tuple(event for event in logged if isinstance(event, Started)),
-        failed_on_purpose=tuple(event for event in logged if isinstance(event, FailedOnPurpose)),
-        done=tuple(event for event in logged if isinstance(event, Done)),
-        surveyed=tuple(sorted(surveyed, key=lambda job: (job.job_id, job.state.value))),
+        intent=next((event for event in events if isinstance(event, Intent)), None),
+        acknowledged=next((event for event in events if isinstance(event, Acknowledged)), None),
+        rejected=next((event for event in events if isinstance(event, Rejected)), None),
+        in_doubt=next((event for event in events if isinstance(event, InDoubt)), None),
+        started=tuple(event for event in events if isinstance(event, Started)),
+        failed_on_purpose=tuple(event for event in events if isinstance(event, FailedOnPurpose)),
+        done=tuple(event for event in events if isinstance(event, Done)),
+        surveyed=tuple(sorted(copies, key=lambda job: (job.job_id, job.state.value))),
     )
 
 
@@ -142,12 +145,12 @@ def _repeated_starts(starts: Sequence[Started]) -> Counter[Cause]:
     rollback.
     """
     causes: Counter[Cause] = Counter()
-    counted = set[int]()
-    for before, start in pairwise(starts):
-        counted.add(before.starts)
-        if start.starts in counted:
+    seen = set[int]()
+    for previous, start in pairwise(starts):
+        seen.add(previous.starts)
+        if start.starts in seen:
             causes[Cause.REPLAY] += 1
-        elif start.attempts <= before.attempts:
+        elif start.attempts <= previous.attempts:
             causes[Cause.REDELIVERY] += 1
     return causes
 
@@ -247,21 +250,21 @@ class Account:
     """When the last job was due (ms since 1970); 0 without jobs."""
 
     @property
-    def fates(self) -> Mapping[Fate, int]:
+    def outcome_counts(self) -> Mapping[Fate, int]:
         """The number of acknowledged jobs with each outcome."""
         return Counter(entry.fate for entry in self.entries)
 
-    def of(self, fate: Fate) -> tuple[AccountedJob, ...]:
+    def filter_by_outcome(self, fate: Fate) -> tuple[AccountedJob, ...]:
         """Return the acknowledged jobs with the given outcome."""
         return tuple(entry for entry in self.entries if entry.fate is fate)
 
 
 def account(events: Iterable[Event], survey: Survey) -> Account:
     """Build a ledger of every job that appears in the events or the final scan."""
-    happened = sorted(set(events), key=lambda event: event.at)
-    known = by_job(happened, survey)
-    jobs = [known[uuid] for uuid in sorted(known)]
-    kills = [event for event in happened if isinstance(event, Killed)]
+    sorted_events = sorted(set(events), key=lambda event: event.at)
+    histories = by_job(sorted_events, survey)
+    jobs = [histories[uuid] for uuid in sorted(histories)]
+    kills = [event for event in sorted_events if isinstance(event, Killed)]
     kills.sort(key=lambda kill: (kill.at, kill.round))
     entries = _entries(jobs, [kill.at for kill in kills])
     return Account(
@@ -270,32 +273,32 @@ def account(events: Iterable[Event], survey: Survey) -> Account:
         unpromised=_unpromised(jobs),
         duplicates=sum(map(duplicate_causes, jobs), Counter[Cause]()),
         done_twice=sum(len(job.done) > 1 for job in jobs),
-        parents_early=tuple(_parents_early(known)),
+        parents_early=tuple(_parents_early(histories)),
         delayed_early=tuple(job.uuid for job in jobs if _started_before_due(job)),
         strangers=tuple(job.uuid for job in jobs if job.intent is None),
         faults=tuple(kills),
-        served={event.round: event.at for event in happened if isinstance(event, Served)},
-        destroyed=tuple(event for event in happened if isinstance(event, Destroyed)),
-        power_cuts={event.round: event for event in happened if isinstance(event, PowerCut)},
-        last_due=max((job.due for job in jobs), default=0),
+        served={event.round: event.at for event in sorted_events if isinstance(event, Served)},
+        destroyed=tuple(event for event in sorted_events if isinstance(event, Destroyed)),
+        power_cuts={event.round: event for event in sorted_events if isinstance(event, PowerCut)},
+        last_due=max((job.due_at for job in jobs), default=0),
     )
 
 
 def _entries(jobs: Sequence[History], kills: Sequence[int]) -> Iterator[AccountedJob]:
-    holding = {
+    blocked_parents = {
         child.intent.parent
         for child in jobs
         if child.intent and any(copy.state is JobState.FAILED for copy in child.surveyed)
     }
-    mistaken = _id_confusions(jobs, kills)
+    id_collisions = _id_confusions(jobs, kills)
     for job in jobs:
         if job.acknowledged:
-            fate, detail = _fate(job)
-            if detail == JobState.WAITING_CHILDREN.value and job.uuid in holding:
-                fate = Fate.HELD
+            outcome, detail = _fate(job)
+            if detail == JobState.WAITING_CHILDREN.value and job.uuid in blocked_parents:
+                outcome = Fate.HELD
             yield AccountedJob(
-                job.uuid, job.acknowledged.at, fate, job.seen_at, detail,
-                job.intent.at if job.intent else 0, mistaken.get(job.uuid, ""),
+                job.uuid, job.acknowledged.at, outcome, job.seen_at, detail,
+                job.intent.at if job.intent else 0, id_collisions.get(job.uuid, ""),
             )  # fmt: skip
 
 
@@ -305,29 +308,31 @@ def _id_confusions(jobs: Sequence[History], kills: Sequence[int]) -> dict[str, s
     The value is empty if there is none. The evidence is that a worker started or finished the older
     job after the kill.
     """
-    ran: defaultdict[tuple[str, str], list[History]] = defaultdict(list)
+    jobs_by_id: defaultdict[tuple[str, str], list[History]] = defaultdict(list)
     for job in jobs:
-        for job_id in {event.job_id for event in job.ran}:
-            ran[_queue(job), job_id].append(job)
+        for job_id in {event.job_id for event in job.worker_events}:
+            jobs_by_id[_queue(job), job_id].append(job)
     older_jobs = {}
     for job in jobs:
         if job.acknowledged:
-            at, job_id = job.acknowledged.at, job.acknowledged.job_id
-            before = [kill for kill in kills if kill <= at]
-            candidates = ran[_queue(job), job_id] if before else []
-            taken_for = (
+            acknowledged_at, job_id = job.acknowledged.at, job.acknowledged.job_id
+            earlier_kills = [kill for kill in kills if kill <= acknowledged_at]
+            candidates = jobs_by_id[_queue(job), job_id] if earlier_kills else []
+            colliding_uuids = (
                 candidate.uuid
                 for candidate in candidates
-                if candidate != job and _was_continued(candidate, job_id, before[-1])
+                if candidate != job and _was_continued(candidate, job_id, earlier_kills[-1])
             )
-            older_jobs[job.uuid] = next(taken_for, "")
+            older_jobs[job.uuid] = next(colliding_uuids, "")
     return older_jobs
 
 
 def _was_continued(job: History, job_id: str, killed_at: int) -> bool:
     """Return whether a job added before the kill ran under `job_id` after the kill."""
     older = job.intent is not None and job.intent.at < killed_at
-    return older and any(event.job_id == job_id and event.at >= killed_at for event in job.ran)
+    return older and any(
+        event.job_id == job_id and event.at >= killed_at for event in job.worker_events
+    )
 
 
 def _queue(job: History) -> str:
@@ -366,27 +371,27 @@ def _unpromised(jobs: Iterable[History]) -> Unpromised:
             (rejected if is_rejected else in_doubt).append(job)
     return Unpromised(
         in_doubt=len(in_doubt),
-        in_doubt_there=sum(job.there for job in in_doubt),
+        in_doubt_there=sum(job.was_added for job in in_doubt),
         rejected=len(rejected),
-        rejected_there=sum(job.there for job in rejected),
+        rejected_there=sum(job.was_added for job in rejected),
     )
 
 
 def _parents_early(jobs: Mapping[str, History]) -> list[str]:
-    early = set()
+    early_parents = set()
     for child in jobs.values():
         parent = jobs.get(child.intent.parent) if child.intent else None
         if parent and parent.started:
-            done = child.done[0].at if child.done else None
-            if done is None or parent.started[0].at < done:
-                early.add(parent.uuid)
-    return sorted(early)
+            done_at = child.done[0].at if child.done else None
+            if done_at is None or parent.started[0].at < done_at:
+                early_parents.add(parent.uuid)
+    return sorted(early_parents)
 
 
 def _started_before_due(job: History) -> bool:
     if not (job.intent and job.intent.delay and job.started):
         return False
-    return job.started[0].at < job.due - ROUNDING
+    return job.started[0].at < job.due_at - ROUNDING
 
 
 READ_WITHIN = 1000
@@ -418,7 +423,7 @@ class LostJob:
     """Whether its reply was read only after the restart, so the add may predate the kill."""
 
     @property
-    def mistaken(self) -> bool:
+    def is_id_collision(self) -> bool:
         """Whether the loss is explained only by a collision with an older job's ID."""
         return bool(self.entry.taken_for) and not self.named and self.destroyed is None
 
@@ -428,31 +433,35 @@ class LostJob:
         return max(0, self.kill.at - self.entry.acknowledged_at) if self.kill else 0
 
     @property
-    def held(self) -> int:
+    def buffered_ms(self) -> int:
         """Milliseconds from the acknowledgement to the server's last reply before the kill.
 
         A server that is stalled, on a busy machine or in a write, cannot flush its buffer, so that
         time does not count.
         """
-        answered = self.kill.answered_at if self.kill else None
+        answered_at = self.kill.answered_at if self.kill else None
         return (
-            self.age if answered is None else min(self.age, answered - self.entry.acknowledged_at)
+            self.age
+            if answered_at is None
+            else min(self.age, answered_at - self.entry.acknowledged_at)
         )
 
 
 def losses(account: Account) -> tuple[LostJob, ...]:
     """Return every lost job, with the kill that may have caused its loss."""
-    return tuple(_loss(entry, account) for entry in account.of(Fate.LOST))
+    return tuple(_loss(entry, account) for entry in account.filter_by_outcome(Fate.LOST))
 
 
 def _loss(entry: AccountedJob, account: Account) -> LostJob:
-    named = _kill_by_evidence(entry, account)
-    kill = named or _kill_by_time(entry, account)
+    confirmed_kill = _kill_by_evidence(entry, account)
+    kill = confirmed_kill or _kill_by_time(entry, account)
     if kill is None:
         return LostJob(entry, None, _destroyer_of(entry, account))
     cut = account.power_cuts.get(kill.round)
     late = _is_late(kill, entry, account) and not _is_in_power_cut(kill, entry, account)
-    return LostJob(entry, kill, _destroyer_of(entry, account), cut, named is not None, late)
+    return LostJob(
+        entry, kill, _destroyer_of(entry, account), cut, confirmed_kill is not None, late
+    )
 
 
 def _kill_by_evidence(entry: AccountedJob, account: Account) -> Killed | None:
@@ -461,20 +470,20 @@ def _kill_by_evidence(entry: AccountedJob, account: Account) -> Killed | None:
     A worker can start a job from its own memory. A job acknowledged long after a kill was sent
     again, so that kill does not explain it. Lost bytes are better evidence than a late reply.
     """
-    late, first = None, True
+    late_kill, is_first_kill = None, True
     for kill in account.faults:
         if entry.acknowledged_at >= _reply_deadline(kill, account):
             continue
         if _is_in_power_cut(kill, entry, account):
             return kill
         is_late = _is_late(kill, entry, account)
-        if first and entry.uuid in kill.unwritten:
+        if is_first_kill and entry.uuid in kill.unwritten:
             if not is_late:
-                return late or kill
-            late = late or kill
+                return late_kill or kill
+            late_kill = late_kill or kill
         # A job that survived one kill was not still buffered at the next.
-        first = first and is_late
-    return late
+        is_first_kill = is_first_kill and is_late
+    return late_kill
 
 
 def _is_in_power_cut(kill: Killed, entry: AccountedJob, account: Account) -> bool:
@@ -513,8 +522,10 @@ def _acknowledged_before_restart(entry: AccountedJob, event: Destroyed, account:
 def _kill_by_time(entry: AccountedJob, account: Account) -> Killed | None:
     """Infer from timing which kill lost the job. The kill may precede the acknowledgement."""
     for kill in account.faults:
-        served = account.served.get(kill.round, math.inf)
-        if entry.seen_at < served + (BEGUN_WITHIN if entry.acknowledged_at < served else 0):
+        restarted_at = account.served.get(kill.round, math.inf)
+        if entry.seen_at < restarted_at + (
+            BEGUN_WITHIN if entry.acknowledged_at < restarted_at else 0
+        ):
             return kill
         late = 0 < entry.asked_at < kill.at and entry.seen_at == entry.acknowledged_at
         if late and entry.acknowledged_at < _reply_deadline(kill, account):
@@ -524,8 +535,8 @@ def _kill_by_time(entry: AccountedJob, account: Account) -> Killed | None:
 
 def mistaken_jobs(account: Account) -> int:
     """Count the jobs that never ran because a worker ran an older job with the same id."""
-    lost = sum(loss.mistaken for loss in losses(account))
-    return lost + sum(bool(entry.taken_for) for entry in account.of(Fate.UNLOGGED))
+    lost = sum(loss.is_id_collision for loss in losses(account))
+    return lost + sum(bool(entry.taken_for) for entry in account.filter_by_outcome(Fate.UNLOGGED))
 
 
 LOST_TO_REUSED_IDS = "lost_to_reused_ids"
@@ -534,13 +545,13 @@ LOST_TO_REUSED_IDS = "lost_to_reused_ids"
 
 def figures(account: Account, events: Sequence[Event]) -> Figures:
     """Return the ledger's metrics, which are described in docs/drills.md."""
-    fates, unacknowledged = account.fates, account.unpromised
+    outcomes, unacknowledged = account.outcome_counts, account.unpromised
     return {
         "acknowledged": len(account.entries),
-        "processed": fates[Fate.PROCESSED],
-        "lost": fates[Fate.LOST],
-        "pending": fates[Fate.PENDING],
-        "failed_as_stalled": fates[Fate.STALLED],
+        "processed": outcomes[Fate.PROCESSED],
+        "lost": outcomes[Fate.LOST],
+        "pending": outcomes[Fate.PENDING],
+        "failed_as_stalled": outcomes[Fate.STALLED],
         "refused": unacknowledged.rejected,
         "refused_there": unacknowledged.rejected_there,
         "in_doubt": unacknowledged.in_doubt,
@@ -566,24 +577,30 @@ def _idle_workers(events: Sequence[Event]) -> int | None:
     A worker that hangs may first drain the backlog, so only the second half of the load after the
     fault counts. Return None if that load was too short.
     """
-    served = max((event.at for event in events if isinstance(event, Served)), default=0)
-    added = max((event.at for event in events if isinstance(event, Acknowledged)), default=0)
-    if not served or added - served < WATCHED:
+    restarted_at = max((event.at for event in events if isinstance(event, Served)), default=0)
+    last_added_at = max(
+        (event.at for event in events if isinstance(event, Acknowledged)), default=0
+    )
+    if not restarted_at or last_added_at - restarted_at < WATCHED:
         return None
     queues = {event.uuid: event.queue for event in events if isinstance(event, Intent)}
     done = [event for event in events if isinstance(event, Done) and event.uuid in queues]
-    busy = {(event.worker, queues[event.uuid]) for event in done if event.at > (served + added) / 2}
+    busy = {
+        (event.worker, queues[event.uuid])
+        for event in done
+        if event.at > (restarted_at + last_added_at) / 2
+    }
     return len({event.worker for event in done}) * len(set(queues.values())) - len(busy)
 
 
 def _ids_reused(events: Sequence[Event]) -> int:
     """Count the job ids that BullMQ gave to a second job, because its counter was rolled back."""
     queues = {event.uuid: event.queue for event in events if isinstance(event, Intent)}
-    holders: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+    uuids_by_job_id: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
     for event in events:
         if isinstance(event, Acknowledged):
-            holders[queues.get(event.uuid, ""), event.job_id].add(event.uuid)
-    return sum(len(jobs) > 1 for jobs in holders.values())
+            uuids_by_job_id[queues.get(event.uuid, ""), event.job_id].add(event.uuid)
+    return sum(len(jobs) > 1 for jobs in uuids_by_job_id.values())
 
 
 def _downtime(events: Iterable[Event]) -> float | None:

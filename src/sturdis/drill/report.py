@@ -94,29 +94,29 @@ class StoredRun(msgspec.Struct, frozen=True):
         return self.reasons[0].verdict
 
     @property
-    def parts(self) -> tuple[str, ...]:
+    def version_labels(self) -> tuple[str, ...]:
         """The server and BullMQ versions of the run, for display."""
         return tuple(filter(None, (self.server, self.bullmq and f"BullMQ {self.bullmq}")))
 
     @property
     def command(self) -> str:
         """The command line that repeats this run."""
-        chosen = self.choices
-        target = None if chosen.target == LOCAL else chosen.target
+        choices = self.choices
+        target = None if choices.target == LOCAL else choices.target
         options = {
-            "--context" if chosen.in_cluster else "--target": target,
-            "-n": chosen.namespace,
-            "--spec": chosen.spec,
-            "--env": chosen.environment,
-            "--server": chosen.server,
-            "--configuration": chosen.configuration,
-            "--modules": chosen.modules,
-            "--hooks": chosen.hooks,
+            "--context" if choices.in_cluster else "--target": target,
+            "-n": choices.namespace,
+            "--spec": choices.spec,
+            "--env": choices.environment,
+            "--server": choices.server,
+            "--configuration": choices.configuration,
+            "--modules": choices.modules,
+            "--hooks": choices.hooks,
         }
-        guard = () if chosen.guarded else ("--no-guard",)
-        again = {"--seed": str(self.seed), "--rounds": str(self.rounds)}
-        words = (*option_words(options), *guard, *option_words(again))
-        return PLAIN.sturdis("drill run", self.drill, *words)
+        guard_args = () if choices.guarded else ("--no-guard",)
+        repeat_options = {"--seed": str(self.seed), "--rounds": str(self.rounds)}
+        args = (*option_words(options), *guard_args, *option_words(repeat_options))
+        return PLAIN.sturdis("drill run", self.drill, *args)
 
 
 BUCKET = 100
@@ -176,12 +176,12 @@ class Report:
 
 def report(run: StoredRun, events: Sequence[Event], survey: Survey | None, folder: str) -> Report:
     """Build a run's report from its event log and final scan."""
-    happened = sorted(set(events), key=lambda event: event.at)
+    sorted_events = sorted(set(events), key=lambda event: event.at)
     timing = Timing(run.lock_duration, run.stalled_interval, run.longest_fsync)
-    account = ledger.account(happened, survey) if survey else None
-    phases = tuple(event for event in happened if isinstance(event, Phase))
+    job_ledger = ledger.account(sorted_events, survey) if survey else None
+    phases = tuple(event for event in sorted_events if isinstance(event, Phase))
     origin = min((phase.at for phase in phases), default=run.began)
-    times = (event.at for event in happened if type(event) in COUNTED)
+    times = (event.at for event in sorted_events if type(event) in COUNTED)
     span = max(0, max([0, *times, *(phase.until for phase in phases)]) - origin)
     step = BUCKET
     while span // step >= MOST_BUCKETS:
@@ -190,20 +190,20 @@ def report(run: StoredRun, events: Sequence[Event], survey: Survey | None, folde
         run=run,
         folder=folder,
         step=step,
-        buckets=_buckets(happened, origin, span, step),
+        buckets=_buckets(sorted_events, origin, span, step),
         phases=phases,
         origin=origin,
-        account=account,
+        account=job_ledger,
         timing=timing,
-        lost=tuple(_lost(account, timing)) if account else (),
-        doubled=tuple(_doubled(happened, survey)) if survey else (),
+        lost=tuple(_lost(job_ledger, timing)) if job_ledger else (),
+        doubled=tuple(_doubled(sorted_events, survey)) if survey else (),
     )
 
 
-def _buckets(happened: Iterable[Event], origin: int, span: int, step: int) -> tuple[Bucket, ...]:
+def _buckets(events: Iterable[Event], origin: int, span: int, step: int) -> tuple[Bucket, ...]:
     counts: Counter[tuple[int, str]] = Counter()
     acknowledged: set[str] = set()
-    for event in happened:
+    for event in events:
         name = COUNTED.get(type(event))
         if name is None:
             continue
@@ -223,19 +223,19 @@ def _lost(account: Account, timing: Timing) -> Iterable[NotedJob]:
         verdict, cause = verdicts.judge_loss(loss, timing)
         what = f"{verdict.value}: lost {cause}"
         yield NotedJob(loss.entry.uuid, loss.entry.acknowledged_at, what)
-    for fate in (Fate.ORPHAN, Fate.FAILED, Fate.STALLED, Fate.HELD):
-        for entry in account.of(fate):
-            what = " ".join(filter(None, (fate.value, entry.detail)))
+    for outcome in (Fate.ORPHAN, Fate.FAILED, Fate.STALLED, Fate.HELD):
+        for entry in account.filter_by_outcome(outcome):
+            what = " ".join(filter(None, (outcome.value, entry.detail)))
             yield NotedJob(entry.uuid, entry.acknowledged_at, what)
 
 
-def _doubled(happened: Iterable[Event], survey: Survey) -> Iterable[NotedJob]:
-    for uuid, job in sorted(ledger.by_job(happened, survey).items()):
+def _doubled(events: Iterable[Event], survey: Survey) -> Iterable[NotedJob]:
+    for uuid, job in sorted(ledger.by_job(events, survey).items()):
         causes = ledger.duplicate_causes(job)
         if causes:
             counts = _by_cause(causes)
-            done = f", processed {len(job.done)} times" if len(job.done) > 1 else ""
-            yield NotedJob(uuid, job.started[0].at, counts + done)
+            suffix = f", processed {len(job.done)} times" if len(job.done) > 1 else ""
+            yield NotedJob(uuid, job.started[0].at, counts + suffix)
 
 
 def per_second(report: Report) -> list[Bucket]:
@@ -332,8 +332,8 @@ def _asked(account: Account) -> str:
     unknown = (
         f"{unacknowledged.in_doubt} with unknown outcome{_added(unacknowledged.in_doubt_there)}"
     )
-    asked = counted(account.asked, "job")
-    return f"{asked}: {len(account.entries):,} acknowledged, {rejected}, {unknown}"
+    submitted = counted(account.asked, "job")
+    return f"{submitted}: {len(account.entries):,} acknowledged, {rejected}, {unknown}"
 
 
 def _added(count: int) -> str:
@@ -342,9 +342,13 @@ def _added(count: int) -> str:
 
 
 def _fates(account: Account) -> str:
-    fates = account.fates
-    shown = (fate for fate in Fate if fates[fate] or fate in (Fate.PROCESSED, Fate.LOST))
-    return ", ".join(f"{fates[fate]:,} {fate.value.lower()}" for fate in shown)
+    outcomes = account.outcome_counts
+    visible_outcomes = (
+        outcome for outcome in Fate if outcomes[outcome] or outcome in (Fate.PROCESSED, Fate.LOST)
+    )
+    return ", ".join(
+        f"{outcomes[outcome]:,} {outcome.value.lower()}" for outcome in visible_outcomes
+    )
 
 
 def _by_cause(duplicates: Mapping[Cause, int]) -> str:
@@ -352,8 +356,8 @@ def _by_cause(duplicates: Mapping[Cause, int]) -> str:
 
 
 def _duplicates(account: Account) -> str:
-    twice = counted(account.done_twice, "job")
-    return f"{_by_cause(account.duplicates) or 'none'} ({twice} processed more than once)"
+    jobs = counted(account.done_twice, "job")
+    return f"{_by_cause(account.duplicates) or 'none'} ({jobs} processed more than once)"
 
 
 def _mistaken(account: Account) -> Iterator[tuple[str, str]]:
@@ -368,19 +372,21 @@ def _kills(account: Account) -> Iterator[tuple[str, str]]:
     if lags := [kill.most_lag for kill in account.faults if kill.most_lag is not None]:
         yield "Failovers", f"{len(lags)} (replicas may have missed the last {max(lags)}ms)"
         return
-    known = [kill.delayed_fsyncs for kill in account.faults if kill.delayed_fsyncs is not None]
-    unknown = len(account.faults) - len(known)
-    busy = sum(bool(kill.fsync_pending) for kill in account.faults)
+    delayed_counts = [
+        kill.delayed_fsyncs for kill in account.faults if kill.delayed_fsyncs is not None
+    ]
+    unknown = len(account.faults) - len(delayed_counts)
+    kills_during_fsync = sum(bool(kill.fsync_pending) for kill in account.faults)
     cuts = f", {counted(len(account.power_cuts), 'power cut')}" if account.power_cuts else ""
-    yield "Kills", f"{len(account.faults)} ({busy} during an fsync{cuts})"
+    yield "Kills", f"{len(account.faults)} ({kills_during_fsync} during an fsync{cuts})"
     unmeasured = f" (not measured for {counted(unknown, 'kill')})" if unknown else ""
-    yield "Slow fsyncs", f"aof_delayed_fsync increased by {sum(known)}{unmeasured}"
+    yield "Slow fsyncs", f"aof_delayed_fsync increased by {sum(delayed_counts)}{unmeasured}"
 
 
 def _times(timing: Timing) -> str:
     return (
         f"lock duration {timing.lock_duration}ms, stalled interval {timing.stalled_interval}ms"
-        f"{' (shortened)' if timing.shortened else ''}, loss window {timing.window}ms"
+        f"{' (shortened)' if timing.is_shortened else ''}, loss window {timing.loss_window_ms}ms"
     )
 
 

@@ -56,16 +56,16 @@ def timeline(found: Report) -> str:
     """Render the timeline as SVG. Each phase shows its name on hover."""
     span = max(len(found.buckets) * found.step, 1)
 
-    def x(moment: float) -> float:
+    def scale_x(moment: float) -> float:
         return pages.scaled(moment / span, LEFT, WIDTH - RIGHT)
 
     label = "Throughput, errors and phases over time"
     parts = [
         f'<svg xmlns="{NAMESPACE}" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{label}">',
-        *_phases(found, x),
-        *_curves(found, x),
-        *_errors(found, x),
-        *_axis(span, x),
+        *_phases(found, scale_x),
+        *_curves(found, scale_x),
+        *_errors(found, scale_x),
+        *_axis(span, scale_x),
         *_legend(),
         "</svg>",
     ]
@@ -75,9 +75,12 @@ def timeline(found: Report) -> str:
 X = Callable[[float], float]
 
 
-def _phases(drill_report: Report, x: X) -> Iterator[str]:
+def _phases(drill_report: Report, scale_x: X) -> Iterator[str]:
     for phase in drill_report.phases:
-        left, right = x(phase.at - drill_report.origin), x(phase.until - drill_report.origin)
+        left, right = (
+            scale_x(phase.at - drill_report.origin),
+            scale_x(phase.until - drill_report.origin),
+        )
         number = f" {phase.round}" if phase.round else ""
         title = f"{phase.part.value}{number}: {phase.until - phase.at}ms"
         yield pages.band(
@@ -87,7 +90,7 @@ def _phases(drill_report: Report, x: X) -> Iterator[str]:
             yield f'<text x="{left}" y="{TOP - 4}">fault{number}</text>'
 
 
-def _curves(drill_report: Report, x: X) -> Iterator[str]:
+def _curves(drill_report: Report, scale_x: X) -> Iterator[str]:
     buckets, step = drill_report.buckets, drill_report.step
     peak = max((max(bucket.acknowledged, bucket.done) for bucket in buckets), default=0)
     if not peak:
@@ -95,8 +98,8 @@ def _curves(drill_report: Report, x: X) -> Iterator[str]:
     for name in ("acknowledged", "done"):
         steps = [
             (
-                x(bucket.at),
-                x(bucket.at + step),
+                scale_x(bucket.at),
+                scale_x(bucket.at + step),
                 pages.scaled(getattr(bucket, name) / peak, FLOOR, TOP),
             )
             for bucket in buckets
@@ -106,7 +109,7 @@ def _curves(drill_report: Report, x: X) -> Iterator[str]:
     yield f'<text x="2" y="{FLOOR}">0/s</text>'
 
 
-def _errors(drill_report: Report, x: X) -> Iterator[str]:
+def _errors(drill_report: Report, scale_x: X) -> Iterator[str]:
     buckets, step = drill_report.buckets, drill_report.step
     peak = max((bucket.refused + bucket.in_doubt for bucket in buckets), default=0)
     yield f'<text x="2" y="{ERRORS_FLOOR}">errors</text>'
@@ -120,30 +123,32 @@ def _errors(drill_report: Report, x: X) -> Iterator[str]:
                 continue
             floor = round(floor - height, 2)
             title = f"{count} {name.replace('-', ' ')}"
-            yield pages.band(name, x(bucket.at), x(bucket.at + step), floor, height, title=title)
+            yield pages.band(
+                name, scale_x(bucket.at), scale_x(bucket.at + step), floor, height, title=title
+            )
     yield f'<text x="2" y="{ERRORS_TOP + 8}">{peak}</text>'
 
 
-def _axis(span: int, x: X) -> Iterator[str]:
+def _axis(span: int, scale_x: X) -> Iterator[str]:
     for height in (FLOOR, ERRORS_FLOOR):
         yield f'<line class="axis" x1="{LEFT}" y1="{height}" x2="{WIDTH - RIGHT}" y2="{height}"/>'
     seconds = span / 1000
     steps = (1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800, 3600)
     step = next((candidate for candidate in steps if seconds / candidate <= MOST_TICKS), 7200)
     for second in range(0, int(seconds) + 1, step):
-        at = f'x="{x(second * 1000)}" y="{ERRORS_FLOOR + 14}" text-anchor="middle"'
-        yield f"<text {at}>{second}s</text>"
+        position = f'x="{scale_x(second * 1000)}" y="{ERRORS_FLOOR + 14}" text-anchor="middle"'
+        yield f"<text {position}>{second}s</text>"
 
 
 def _legend() -> Iterator[str]:
     y = HEIGHT - 10
-    for place, (style, label) in enumerate(LEGEND):
-        left = LEFT + place * 88
+    for index, (style, label) in enumerate(LEGEND):
+        left = LEFT + index * 88
         line = f'x1="{left}" y1="{y - 4}" x2="{left + 18}" y2="{y - 4}"'
         yield f'<line style="{style}; stroke-width: 3" {line}/>'
         yield f'<text x="{left + 24}" y="{y}">{label}</text>'
-    for place, part in enumerate(SHADED):
-        left = LEFT + len(LEGEND) * 88 + place * 86
+    for index, part in enumerate(SHADED):
+        left = LEFT + len(LEGEND) * 88 + index * 86
         box = f'x="{left}" y="{y - 9}" width="14" height="10"'
         yield f'<rect class="phase-{part.value}" {box}/>'
         yield f'<text x="{left + 20}" y="{y}">{part.value}</text>'
@@ -165,8 +170,8 @@ def _body(drill_report: Report) -> Iterator[str]:
     yield f"<p>Expected: {pages.text(' '.join(run.hypothesis.split()))}</p>"
     yield "<ul>"
     for reason in run.reasons:
-        word = reason.verdict.value
-        yield f'<li><b class="{word}">{word}</b> {pages.text(reason.what)}</li>'
+        label = reason.verdict.value
+        yield f'<li><b class="{label}">{label}</b> {pages.text(reason.what)}</li>'
     yield "</ul>"
     yield from _facts(drill_report)
     if drill_report.phases:
@@ -186,7 +191,7 @@ def _facts(drill_report: Report) -> Iterator[str]:
     rows = (
         ("began", at(run.began)),
         ("took", f"{(run.ended - run.began) / 1000:.1f}s"),
-        ("server, client", ", ".join(run.parts) or "unknown"),
+        ("server, client", ", ".join(run.version_labels) or "unknown"),
         ("target", run.choices.target),
         ("fault", run.fault),
         ("undone by", run.undo),
@@ -197,17 +202,17 @@ def _facts(drill_report: Report) -> Iterator[str]:
     yield f"<p>Run it again: <code>{pages.text(run.command)}</code></p>"
 
 
-def _jobs(title: str, identity: str, jobs: Sequence[NotedJob]) -> Iterator[str]:
+def _jobs(title: str, table_id: str, jobs: Sequence[NotedJob]) -> Iterator[str]:
     yield f"<h2>{title}: {len(jobs)}</h2>"
     if jobs:
         rows = ((job.uuid, at(job.at), job.what) for job in jobs)
-        yield from _table(identity, ("job", "when", "what"), rows)
+        yield from _table(table_id, ("job", "when", "what"), rows)
 
 
 def _numbers(drill_report: Report) -> Iterator[str]:
-    figures = ((name, figure(value)) for name, value in drill_report.run.figures.items())
+    metrics = ((name, figure(value)) for name, value in drill_report.run.figures.items())
     yield "<h2>Figures</h2>"
-    yield from _table("figures", ("figure", "value"), figures)
+    yield from _table("figures", ("figure", "value"), metrics)
     if drill_report.account is None:
         return
     yield "<details><summary>Timeline data</summary>"
@@ -220,8 +225,8 @@ def _numbers(drill_report: Report) -> Iterator[str]:
     yield "</details>"
 
 
-def _table(identity: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -> Iterator[str]:
-    yield f'<div class="scroll"><table id="{identity}"><thead><tr>'
+def _table(table_id: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -> Iterator[str]:
+    yield f'<div class="scroll"><table id="{table_id}"><thead><tr>'
     yield "".join(f"<th>{pages.text(cell)}</th>" for cell in head)
     yield "</tr></thead><tbody>"
     for row in rows:
@@ -230,5 +235,5 @@ def _table(identity: str, head: Sequence[str], rows: Iterable[Sequence[str]]) ->
 
 
 def _cell(cell: str) -> str:
-    number = cell.replace(".", "", 1).isdigit()
-    return f'<td class="n">{cell}</td>' if number else f"<td>{pages.text(cell)}</td>"
+    is_number = cell.replace(".", "", 1).isdigit()
+    return f'<td class="n">{cell}</td>' if is_number else f"<td>{pages.text(cell)}</td>"

@@ -48,18 +48,18 @@ def run_rounds(stage: Stage, notify: NotifyPhase) -> RunResult:
     Raises:
         DrillError: The log cannot be written.
     """
-    rounds = _Rounds(stage, notify)
-    survey = None
+    runner = _Rounds(stage, notify)
+    final_scan = None
     try:
-        rounds.reach_steady_state()
-        dice = random.Random(stage.run.seed)  # noqa: S311  not a secret
+        runner.reach_steady_state()
+        rng = random.Random(stage.run.seed)  # noqa: S311  not a secret
         for number in range(1, stage.run.rounds + 1):
-            rounds.break_once(number, dice.uniform(*stage.run.scenario.under_load))
-        survey = rounds.finish()
-    except _RunEndedError as ended:
-        if signals.is_interrupt(ended):
-            raise KeyboardInterrupt from ended
-    return RunResult(survey, dict(stage.fault.figures()), tuple(rounds.findings))
+            runner.run_round(number, rng.uniform(*stage.run.scenario.under_load))
+        final_scan = runner.finish()
+    except _RunEndedError as error:
+        if signals.is_interrupt(error):
+            raise KeyboardInterrupt from error
+    return RunResult(final_scan, dict(stage.fault.figures()), tuple(runner.findings))
 
 
 @dataclass
@@ -82,7 +82,7 @@ class _Rounds:
     def reach_steady_state(self) -> None:
         """Prepare the fault, start the load, and wait until jobs are added and processed."""
         steady = self._scenario.steady
-        with self._phase(PhaseName.STEADY):
+        with self._track_phase(PhaseName.STEADY):
             with self._abort_on_error(Verdict.UNKNOWN, "cannot prepare the fault"):
                 self.stage.fault.prepare()
             with self._abort_on_error(Verdict.UNKNOWN, "cannot generate load"):
@@ -99,26 +99,26 @@ class _Rounds:
                     ),
                 )
 
-    def break_once(self, number: int, under_load: float) -> None:
+    def run_round(self, number: int, under_load: float) -> None:
         """Run one round: load, fault, observation, undo and recovery. Events are logged at once."""
         stage = self.stage
-        with self._phase(PhaseName.LOAD, number):
+        with self._track_phase(PhaseName.LOAD, number):
             if self.loads:
                 stage.clock.wait(max(under_load, stage.rest * self.undo_seconds))
         try:
             with (
-                self._phase(PhaseName.FAULT, number),
+                self._track_phase(PhaseName.FAULT, number),
                 self._abort_on_error(Verdict.UNKNOWN, "cannot inject the fault"),
             ):
                 stage.still_allowed()
                 stage.log.append(*stage.fault.inject(number)).result()
             if self._scenario.observe:
-                with self._phase(PhaseName.OBSERVE, number):
+                with self._track_phase(PhaseName.OBSERVE, number):
                     stage.clock.wait(self._scenario.observe)
         finally:
             self._undo(number)
         if self.loads and self._scenario.load and self._scenario.load.rate:
-            self._recover(number)
+            self._wait_for_recovery(number)
 
     def finish(self) -> Survey | None:
         """Stop the load, wait for the queues to drain, and read the final state of each job."""
@@ -126,83 +126,86 @@ class _Rounds:
             return None
         stage = self.stage
         with self._abort_on_error(Verdict.UNKNOWN, "cannot read the final state of the jobs"):
-            with self._phase(PhaseName.SETTLE):
+            with self._track_phase(PhaseName.SETTLE):
                 for load in self.loads:
                     load.stop_adding()
                 for load in self.loads:
                     load.wait_until_added(DRAINED_WITHIN)
-                self._settle()
+                self._wait_for_drain()
                 for load in self.loads:
                     load.end()
-            with self._phase(PhaseName.SURVEY):
+            with self._track_phase(PhaseName.SURVEY):
                 return load_survey.take(stage.find_server(), stage.run.prefix, QUEUES)
 
     def _undo(self, number: int) -> None:
-        stage, began = self.stage, self.stage.clock.now()
+        stage, started_at = self.stage, self.stage.clock.now()
         with (
             signals.deferred(),
-            self._phase(PhaseName.UNDO, number),
+            self._track_phase(PhaseName.UNDO, number),
             self._abort_on_error(Verdict.FAIL, f"after fault {number}"),
         ):
-            within = self._scenario.serves_again_within
-            stage.log.append(*stage.fault.undo(number, within)).result()
+            timeout = self._scenario.serves_again_within
+            stage.log.append(*stage.fault.undo(number, timeout)).result()
         self.served_at = stage.clock.now()
-        self.undo_seconds = (self.served_at - began) / 1000
+        self.undo_seconds = (self.served_at - started_at) / 1000
 
-    def _recover(self, number: int) -> None:
+    def _wait_for_recovery(self, number: int) -> None:
         """Wait until adds succeed again, so that the next fault also happens under load."""
-        least, within = self._scenario.steady.again, self._scenario.serves_again_within
-        with self._phase(PhaseName.RECOVERY, number):
+        min_jobs, timeout = self._scenario.steady.again, self._scenario.serves_again_within
+        with self._track_phase(PhaseName.RECOVERY, number):
             before = self._log.count(Acknowledged)
-            if not self._wait_for_counts(before + least, 0, within):
-                more = self._log.count(Acknowledged) - before
+            if not self._wait_for_counts(before + min_jobs, 0, timeout):
+                new_jobs = self._log.count(Acknowledged) - before
                 self._abort(
                     Verdict.FAIL,
                     (
-                        f"only {more} of {least} new jobs were acknowledged within {within:g}s "
+                        f"only {new_jobs} of {min_jobs} new jobs were acknowledged within {timeout:g}s "
                         f"after fault {number} was undone"
                     ),
                 )
 
-    def _settle(self) -> None:
+    def _wait_for_drain(self) -> None:
         """Wait for stalled jobs to be recovered and the queues to drain, or to stop draining."""
         clock, load = self.stage.clock, self._scenario.load
         delay = load.longest_delay if load else 0
-        settled = max(self.served_at + Timing.of(self._scenario).settling, clock.now() + delay)
-        while (now := clock.now()) < settled:
-            clock.wait((settled - now) / 1000)
-        fewest, deadline = sys.maxsize, settled
-        while pending := self._pending():
+        settled_at = max(
+            self.served_at + Timing.from_scenario(self._scenario).settle_time_ms,
+            clock.now() + delay,
+        )
+        while (now := clock.now()) < settled_at:
+            clock.wait((settled_at - now) / 1000)
+        min_pending, deadline = sys.maxsize, settled_at
+        while pending := self._count_pending():
             # A busy machine drains the backlog slowly, so any progress extends the deadline.
-            if pending < fewest:
-                fewest, deadline = pending, clock.now() + round(DRAINED_WITHIN * 1000)
+            if pending < min_pending:
+                min_pending, deadline = pending, clock.now() + round(DRAINED_WITHIN * 1000)
             elif clock.now() > deadline:
                 return
             clock.wait(POLL_SECONDS)
 
-    def _pending(self) -> int:
-        with Link(self.stage.find_server()) as link:
-            return load_survey.pending(link, self.stage.run.prefix, QUEUES)
+    def _count_pending(self) -> int:
+        with Link(self.stage.find_server()) as conn:
+            return load_survey.pending(conn, self.stage.run.prefix, QUEUES)
 
     def _wait_for_counts(self, acknowledged: int, processed: int, seconds: float) -> bool:
         """Wait for the given acknowledged and processed job counts. Return False on timeout."""
         clock = self.stage.clock
-        until = clock.now() + seconds * 1000
+        deadline = clock.now() + seconds * 1000
         while self._log.count(Acknowledged) < acknowledged or self._log.count(Done) < processed:
-            if clock.now() > until:
+            if clock.now() > deadline:
                 return False
             clock.wait(POLL_SECONDS)
         return True
 
     @contextmanager
-    def _phase(self, part: PhaseName, number: int = 0) -> Iterator[None]:
+    def _track_phase(self, part: PhaseName, number: int = 0) -> Iterator[None]:
         """Report the start of a phase, and log it with its duration when it ends."""
-        began = self.stage.clock.now()
+        started_at = self.stage.clock.now()
         self.notify(part, number)
         try:
             yield
         finally:
-            phase = Phase(began, part, number, self.stage.clock.now())
+            phase = Phase(started_at, part, number, self.stage.clock.now())
             self.stage.log.append(phase).result()
 
     @contextmanager

@@ -124,11 +124,11 @@ def run_drills(
         if server := _describe(target, choices):
             announce(server)
         runs = []
-        for named in drills or _all_for(target):
-            scenario = scenario_files.find(named)
+        for name in drills or _all_for(target):
+            scenario = scenario_files.find(name)
             folder = store.new_folder(scenario.name, seed)
             run = _drill_run(scenario, seed, rounds, folder, modules)
-            runs.append(_run_stored(target, run, named, choices, notify))
+            runs.append(_run_stored(target, run, name, choices, notify))
             if runs[-1].verdict is Verdict.PASS and not keep:
                 store.forget_data(folder)
         return tuple(runs)
@@ -138,8 +138,8 @@ def _check_request(
     drills: Sequence[str], choices: Choices, seed: int | None, rounds: int | None
 ) -> None:
     check_options(choices, seed, rounds)
-    for named in drills:
-        scenario_files.find(named)
+    for name in drills:
+        scenario_files.find(name)
 
 
 def check_options(choices: Choices, seed: int | None, rounds: int | None) -> None:
@@ -148,14 +148,14 @@ def check_options(choices: Choices, seed: int | None, rounds: int | None) -> Non
     Raises:
         UsageError: `usage`.
     """
-    for option, value, least, most in (
+    for option, value, minimum, maximum in (
         ("--rounds", rounds, 1, MOST_ROUNDS), ("--seed", seed, 0, MOST_SEED),
     ):  # fmt: skip
-        if value is not None and not least <= value <= most:
+        if value is not None and not minimum <= value <= maximum:
             raise UsageError(
                 "usage",
                 f"{option} {value} is out of range",
-                why=f"the value must be a whole number from {least} to {most}",
+                why=f"the value must be a whole number from {minimum} to {maximum}",
                 do=f"pass a number in that range, or omit {option}",
             )
     options = {
@@ -198,8 +198,10 @@ def _modules(choices: Choices) -> Path | None:
     """Return the folder with Node's BullMQ: the user's choice, else one of `USUAL_MODULES`."""
     if choices.modules is not None:
         return Path(choices.modules)
-    usual = map(Path, USUAL_MODULES if shutil.which("node") else ())
-    return next((folder for folder in usual if (folder / "node_modules/bullmq").is_dir()), None)
+    candidates = map(Path, USUAL_MODULES if shutil.which("node") else ())
+    return next(
+        (folder for folder in candidates if (folder / "node_modules/bullmq").is_dir()), None
+    )
 
 
 def _drill_run(
@@ -214,7 +216,7 @@ def _drill_run(
 def _run_stored(
     target: "Target",
     run: "DrillRun",
-    named: str,
+    name: str,
     choices: Choices,
     notify: Callable[[Notice], None],
 ) -> StoredRun:
@@ -223,39 +225,39 @@ def _run_stored(
     from sturdis.drill import store
     from sturdis.drill.local.server import CLOCK
 
-    began = CLOCK.now()
-    notify(Begun(named, run.seed, run.rounds))
+    started_at = CLOCK.now()
+    notify(Begun(name, run.seed, run.rounds))
 
     def finish(outcome: Outcome, survey: "Survey | None") -> StoredRun:
         stored = _stored(
             run,
             outcome,
-            drill=named,
+            drill=name,
             choices=choices.without_password(),
             server=target.server,
-            began=began,
+            began=started_at,
             ended=CLOCK.now(),
         )
         with signals.deferred():
             store.write(run.folder, stored, survey)
         return stored
 
-    ended_by = "the drill stopped because of a bug in Sturdis"
+    abort_reason = "the drill stopped because of a bug in Sturdis"
     with signals.once():  # a second Ctrl-C would leave the run without a result
         try:
             result = finish(
                 *run_on(target, run, lambda phase, number: notify(PhaseBegun(phase, number)))
             )
         except KeyboardInterrupt:
-            ended_by = "the drill was interrupted"
+            abort_reason = "the drill was interrupted"
             raise
         except SturdisError as error:
-            ended_by = _reason(error)
+            abort_reason = _reason(error)
             raise
         finally:
             if not (run.folder / store.RESULT).exists():
                 with signals.deferred(), suppress(SturdisError):  # the first error is reported
-                    finish(verdict.not_run([ended_by]), None)
+                    finish(verdict.not_run([abort_reason]), None)
     notify(Ended(result, run.folder))
     return result
 
@@ -292,8 +294,8 @@ def run_on(
     from sturdis.drill import rounds
     from sturdis.drill.load import log
 
-    if lacking := target.lacking(run.scenario):
-        return verdict.not_run(lacking), None
+    if blockers := target.lacking(run.scenario):
+        return verdict.not_run(blockers), None
     result, cleanup_error = None, None
     try:
         with target.stage(run) as stage:
@@ -335,14 +337,16 @@ def drill(
     Raises:
         SturdisError: As for `run_drills`.
     """
-    wanted = scenario_files.find(scenario) if isinstance(scenario, str) else scenario
+    resolved_scenario = scenario_files.find(scenario) if isinstance(scenario, str) else scenario
     choices = choices or Choices()
     modules = Path(choices.modules) if choices.modules else None
     with (
         _target(choices) as target,
-        nullcontext(folder) if folder else tempfile.TemporaryDirectory() as place,
+        nullcontext(folder) if folder else tempfile.TemporaryDirectory() as run_dir,
     ):
-        return run_on(target, _drill_run(wanted, seed, rounds, Path(place), modules))[0]
+        return run_on(target, _drill_run(resolved_scenario, seed, rounds, Path(run_dir), modules))[
+            0
+        ]
 
 
 @contextmanager

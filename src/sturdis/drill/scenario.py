@@ -65,8 +65,8 @@ NEVER = "not supported on this kind of server"
 
 def missing_abilities(needed: Sequence[Ability], has: Abilities) -> list[str]:
     """Return each required capability that the target lacks, with the reason."""
-    reasons = {ability: has.get(ability, NEVER) for ability in needed}
-    return [f"{ability.value}: {why}" for ability, why in reasons.items() if why]
+    reasons = {capability: has.get(capability, NEVER) for capability in needed}
+    return [f"{capability.value}: {why}" for capability, why in reasons.items() if why]
 
 
 Figures = Mapping[str, float | None]
@@ -92,15 +92,15 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         """Reject expectations that every value meets, or that no value can meet."""
-        given = (self.equals, self.at_least, self.at_most)
-        limits = [limit for limit in given if limit is not None]
+        bounds = (self.equals, self.at_least, self.at_most)
+        limits = [limit for limit in bounds if limit is not None]
         if not limits:
             raise ValueError(
                 "must set `equals`, `at_least` or `at_most`, because otherwise any value would pass"
             )
         if any(map(isnan, limits)):
             raise ValueError("the limits must be numbers")
-        if not any(map(self.holds, limits)):
+        if not any(map(self.is_satisfied_by, limits)):
             raise ValueError(f"no value can be {self}")
 
     def __str__(self) -> str:
@@ -108,7 +108,7 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         limits = (("", self.equals), ("at least ", self.at_least), ("at most ", self.at_most))
         return " and ".join(f"{word}{limit:g}" for word, limit in limits if limit is not None)
 
-    def holds(self, figure: float) -> bool:
+    def is_satisfied_by(self, figure: float) -> bool:
         """Return whether `figure` is within the limits."""
         return (
             (self.equals is None or figure == self.equals)
@@ -130,23 +130,23 @@ def judge_figures(
     """
     findings: list[tuple[Verdict, str]] = []
     for name, expectation in expected.items():
-        figure = figures.get(name)
-        if figure is None:
+        value = figures.get(name)
+        if value is None:
             findings.append((Verdict.UNKNOWN, f"{name} was not measured (expected {expectation})"))
             continue
-        measured = f"{name} {figure:g}{_of(expectation.of, figures)}"
-        if expectation.holds(figure):
-            findings.append((Verdict.PASS, f"{measured}{AS_EXPECTED}{expectation}"))
+        description = f"{name} {value:g}{_of(expectation.of, figures)}"
+        if expectation.is_satisfied_by(value):
+            findings.append((Verdict.PASS, f"{description}{AS_EXPECTED}{expectation}"))
         else:
             verdict = Verdict.UNKNOWN if name == UNMET else Verdict.FAIL
-            findings.append((verdict, f"{measured}, but expected {expectation}"))
+            findings.append((verdict, f"{description}, but expected {expectation}"))
     return findings
 
 
-def _of(name: str, figures: Figures) -> str:
+def _of(name: str, metrics: Figures) -> str:
     """Return a suffix with the metric's total, such as ` of 88 cuts`."""
-    whole = figures.get(name)
-    return "" if whole is None else f" of {whole:g} {name}"
+    total = metrics.get(name)
+    return "" if total is None else f" of {total:g} {name}"
 
 
 Rate = Annotated[float, msgspec.Meta(ge=0, le=10_000)]
@@ -272,8 +272,8 @@ def read(text: str, *, source: str) -> Scenario:
     if not problems:
         try:
             scenario = msgspec.convert(parsed.plain, Scenario)
-        except msgspec.ValidationError as refusal:
-            problems = [_problem(str(refusal), parsed)]
+        except msgspec.ValidationError as error:
+            problems = [_problem(str(error), parsed)]
         else:
             problems = list(_invalid_values(scenario, parsed))
             if not problems:
@@ -287,32 +287,32 @@ def read(text: str, *, source: str) -> Scenario:
     )
 
 
-def _problem(refusal: str, parsed: Text) -> Problem:
+def _problem(message: str, parsed: Text) -> Problem:
     """Convert a msgspec error to a problem with a line number and a spelling suggestion."""
-    location = _WHERE.search(refusal)
+    location = _WHERE.search(message)
     path = _path(location["path"]) if location else ()
-    what = refusal[: location.start()] if location else refusal
-    place = f"{yaml_lines.dotted(path)}: " if path else ""
+    what = message[: location.start()] if location else message
+    prefix = f"{yaml_lines.dotted(path)}: " if path else ""
     if unknown := _UNKNOWN.fullmatch(what):
-        known = _known_at(path, parsed)
-        hint = f"; {errors.did_you_mean(unknown['field'], known)}" if known else ""
+        allowed_keys = _known_at(path, parsed)
+        hint = f"; {errors.did_you_mean(unknown['field'], allowed_keys)}" if allowed_keys else ""
         key = (*path, unknown["field"])
-        what = f'{place}unknown key "{unknown["field"]}"{hint}'
-        return Problem(parsed.line(key, key=True), what)
+        what = f'{prefix}unknown key "{unknown["field"]}"{hint}'
+        return Problem(parsed.get_line_number(key, key=True), what)
     value = _at(parsed.plain, path)
     allowed = WORDS.get(tuple(part for part in path if isinstance(part, str)), ())
-    is_word = bool(allowed) and isinstance(value, str)
-    hint = f"; {errors.did_you_mean(str(value), allowed)}" if is_word else ""
-    return Problem(parsed.line(path), place + what[:1].lower() + what[1:] + hint)
+    is_enum_value = bool(allowed) and isinstance(value, str)
+    hint = f"; {errors.did_you_mean(str(value), allowed)}" if is_enum_value else ""
+    return Problem(parsed.get_line_number(path), prefix + what[:1].lower() + what[1:] + hint)
 
 
-def _at(plain: object, path: Path) -> object:
+def _at(value: object, path: Path) -> object:
     for part in path:
-        if isinstance(plain, Mapping):
-            plain = plain.get(part)
-        elif isinstance(plain, list) and isinstance(part, int):
-            plain = plain[part]
-    return plain
+        if isinstance(value, Mapping):
+            value = value.get(part)
+        elif isinstance(value, list) and isinstance(part, int):
+            value = value[part]
+    return value
 
 
 def _path(text: str) -> Path:
@@ -324,10 +324,10 @@ def _known_at(path: Path, parsed: Text) -> tuple[str, ...]:
     """Return the keys that are allowed at `path`."""
     if not path:
         return _keys(Scenario)
-    typed = {field.name: field.type for field in msgspec.structs.fields(Scenario)}
-    if len(path) > 1 or path[0] not in typed:
+    field_types = {field.name: field.type for field in msgspec.structs.fields(Scenario)}
+    if len(path) > 1 or path[0] not in field_types:
         return ()
-    kinds = get_args(typed[path[0]]) or (typed[path[0]],)
+    kinds = get_args(field_types[path[0]]) or (field_types[path[0]],)
     structs = [
         kind for kind in kinds if isinstance(kind, type) and issubclass(kind, msgspec.Struct)
     ]
@@ -343,8 +343,8 @@ def _keys(kind: type[msgspec.Struct]) -> tuple[str, ...]:
 
 def _invalid_values(scenario: Scenario, parsed: Text) -> Iterator[Problem]:
     """Yield a problem for each value that is well-formed but invalid."""
-    least, most = scenario.under_load
-    wrong = (
+    min_seconds, max_seconds = scenario.under_load
+    checks = (
         (
             not NAME.fullmatch(scenario.name),
             ("name",),
@@ -358,7 +358,7 @@ def _invalid_values(scenario: Scenario, parsed: Text) -> Iterator[Problem]:
             f"must be from 1 to {MOST_ROUNDS:,}",
         ),
         (
-            not 0 <= least <= most,
+            not 0 <= min_seconds <= max_seconds,
             ("under_load",),
             "must be the shortest time followed by the longest",
         ),
@@ -369,6 +369,6 @@ def _invalid_values(scenario: Scenario, parsed: Text) -> Iterator[Problem]:
             "must list the expected figures, because the drill has no load",
         ),
     )
-    for is_wrong, path, wanted in wrong:
-        if is_wrong:
-            yield Problem(parsed.line(path), f"{yaml_lines.dotted(path)}: {wanted}")
+    for is_invalid, path, message in checks:
+        if is_invalid:
+            yield Problem(parsed.get_line_number(path), f"{yaml_lines.dotted(path)}: {message}")

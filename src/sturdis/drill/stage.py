@@ -46,7 +46,7 @@ class DrillRun:
         """The BullMQ key prefix of this run's queues."""
         return f"{PREFIX}:{self.name}"
 
-    def load_plans(
+    def build_load_plans(
         self, address: Address, writers: Sequence[str], sentinels: Sentinels | None = None
     ) -> Iterator[LoadPlan]:
         """Yield the plan of each load process in `writers`. They share the rate and the queues."""
@@ -187,5 +187,5 @@ def start_loads_here(
     if run.scenario.load is None:
         return ()
     commands = process.commands(run.modules)
-    plans = run.load_plans(entry, tuple(commands), sentinels)
+    plans = run.build_load_plans(entry, tuple(commands), sentinels)
     return [stack.enter_context(LoadProcess(commands[plan.writer], plan)) for plan in plans]

@@ -146,16 +146,16 @@ def write(folder: Path, stored: StoredRun, survey: Survey | None) -> None:
     Raises:
         DrillError: `drill.log_lost`.
     """
-    new = folder / f"{RESULT}.new"
+    temp_path = folder / f"{RESULT}.new"
     try:
         if survey is not None:
             _write(folder / SURVEY, msgspec.json.encode(survey))
-        _write(new, msgspec.json.format(msgspec.json.encode(stored)))
-        new.replace(folder / RESULT)
+        _write(temp_path, msgspec.json.format(msgspec.json.encode(stored)))
+        temp_path.replace(folder / RESULT)
         files.sync_folder(folder)
     except OSError as error:
         with contextlib.suppress(OSError):
-            new.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
         raise _unwritable(folder, error) from error
 
 

@@ -153,13 +153,13 @@ def still_open(journal: bytes) -> list[StepNoted]:
     An incomplete last line is ignored: it was never fsynced, so its change was never made. Invalid
     lines are skipped here and reported by `damaged`.
     """
-    noted: dict[int, StepNoted] = {}
+    pending: dict[int, StepNoted] = {}
     for entry in map(_decoded, _lines(journal)):
         if isinstance(entry, StepNoted):
-            noted[entry.number] = entry
+            pending[entry.number] = entry
         elif entry is not None:
-            noted.pop(entry.number, None)
-    return [noted[number] for number in sorted(noted, reverse=True)]
+            pending.pop(entry.number, None)
+    return [pending[number] for number in sorted(pending, reverse=True)]
 
 
 def damaged(journal: bytes) -> list[int]:

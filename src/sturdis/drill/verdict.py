@@ -52,26 +52,26 @@ class Timing:
     """Duration of the longest fsync during the drill, or None if not measured."""
 
     @classmethod
-    def of(cls, scenario: Scenario, longest_fsync: float | None = None) -> Self:
+    def from_scenario(cls, scenario: Scenario, longest_fsync: float | None = None) -> Self:
         """Build a drill's timing. `longest_fsync` is in seconds, or None if not measured."""
         load = scenario.load or LoadSpec()
         measured = None if longest_fsync is None else round(longest_fsync * 1000)
         return cls(load.lock_duration, load.stalled_interval, measured)
 
     @property
-    def settling(self) -> int:
+    def settle_time_ms(self) -> int:
         """Milliseconds after the last fault until every stalled job has been redelivered."""
         return self.lock_duration + STALLED_CHECKS * self.stalled_interval
 
     @property
-    def window(self) -> int:
+    def loss_window_ms(self) -> int:
         """Maximum age in milliseconds of a write that a kill during an fsync may lose."""
         return window_of(self.longest_fsync or 0)
 
     @property
-    def shortened(self) -> bool:
+    def is_shortened(self) -> bool:
         """Whether the worker timings are shorter than BullMQ's defaults."""
-        return self.settling < DEFAULT_TIMING.settling
+        return self.settle_time_ms < DEFAULT_TIMING.settle_time_ms
 
 
 DEFAULT_TIMING = Timing()
@@ -120,18 +120,18 @@ def not_run(reasons: Iterable[str]) -> Outcome:
 
 def conclude(scenario: Scenario, events: Sequence[Event], ran: RunResult) -> Outcome:
     """Determine a run's outcome from its rounds, job ledger and expected metrics."""
-    timing = Timing.of(scenario, ran.figures.get(LONGEST_FSYNC))
-    account = ledger.account(events, ran.survey) if ran.survey else None
-    figures = {**ran.figures, **(ledger.figures(account, events) if account else {})}
+    timing = Timing.from_scenario(scenario, ran.figures.get(LONGEST_FSYNC))
+    job_ledger = ledger.account(events, ran.survey) if ran.survey else None
+    metrics = {**ran.figures, **(ledger.figures(job_ledger, events) if job_ledger else {})}
     findings = list(ran.ended_by)
-    if account and ran.survey:
-        findings += judge_account(account, ran.survey.at, timing)
-        findings += _unexpected(account, scenario.expect, findings)
+    if job_ledger and ran.survey:
+        findings += judge_account(job_ledger, ran.survey.at, timing)
+        findings += _unexpected(job_ledger, scenario.expect, findings)
     if not ran.ended_by:  # An aborted run has incomplete metrics.
-        findings += judge_figures(figures, scenario.expect.figures)
+        findings += judge_figures(metrics, scenario.expect.figures)
     if not findings:
         findings = [(Verdict.UNKNOWN, "the drill has no expectations and saw no jobs")]
-    return Outcome(worst_first(findings), figures, account, timing)
+    return Outcome(worst_first(findings), metrics, job_ledger, timing)
 
 
 def worst_first(found: Iterable[tuple[Verdict, str]]) -> Findings:
@@ -145,16 +145,18 @@ def _unexpected(
     """Yield a failure for lost jobs that the fault explains but the drill's file does not allow."""
     if any(verdict is Verdict.FAIL for verdict, _reason in findings):
         return  # A failure has already been reported.
-    count = sum(not (loss.mistaken or may_be_lost(loss, expected.lost)) for loss in losses(account))
+    count = sum(
+        not (loss.is_id_collision or may_be_lost(loss, expected.lost)) for loss in losses(account)
+    )
     if count:
         yield Verdict.FAIL, f"{_lost_jobs(count)} (allowed loss: {expected.lost.value})"
-    mistaken = ledger.mistaken_jobs(account)
+    id_collisions = ledger.mistaken_jobs(account)
     if (
-        mistaken
+        id_collisions
         and expected.lost is AllowedLoss.NONE
         and LOST_TO_REUSED_IDS not in expected.figures
     ):
-        yield Verdict.FAIL, f"{LOST_TO_REUSED_IDS} {mistaken}, but expected 0"
+        yield Verdict.FAIL, f"{LOST_TO_REUSED_IDS} {id_collisions}, but expected 0"
 
 
 def may_be_lost(loss: LostJob, allowed: AllowedLoss) -> bool:
@@ -189,8 +191,13 @@ def settled_at(account: Account, timing: Timing) -> int | None:
     """Return the earliest time for a verdict (epoch ms), or None if a fault is ongoing."""
     if any(fault.round not in account.served for fault in account.faults):
         return None
-    ended = (account.served[fault.round] for fault in account.faults)
-    return max([account.last_due, *(at + timing.settling for at in ended)])
+    recovery_times = (account.served[fault.round] for fault in account.faults)
+    return max(
+        [
+            account.last_due,
+            *(recovered_at + timing.settle_time_ms for recovered_at in recovery_times),
+        ]
+    )
 
 
 def _too_early(account: Account, surveyed_at: int, timing: Timing) -> Findings:
@@ -216,8 +223,8 @@ def _lost_jobs(count: int) -> str:
 
 
 def _lost(account: Account, timing: Timing) -> Findings:
-    tally = Counter(judge_loss(loss, timing) for loss in losses(account))
-    return [(verdict, f"{_lost_jobs(count)} {cause}") for (verdict, cause), count in tally.items()]
+    counts = Counter(judge_loss(loss, timing) for loss in losses(account))
+    return [(verdict, f"{_lost_jobs(count)} {cause}") for (verdict, cause), count in counts.items()]
 
 
 def judge_loss(loss: LostJob, timing: Timing) -> tuple[Verdict, str]:
@@ -225,17 +232,17 @@ def judge_loss(loss: LostJob, timing: Timing) -> tuple[Verdict, str]:
     if loss.destroyed:
         what = "all data was" if loss.destroyed.everything else "part of the file was"
         return Verdict.PASS, f"when {what} destroyed in round {loss.destroyed.round}"
-    if loss.mistaken:
+    if loss.is_id_collision:
         return Verdict.PASS, REUSED
     if loss.kill is None:
         return Verdict.FAIL, "although the server was not killed afterward"
     if loss.named:
         return _judge_named(loss, loss.kill, timing)
     if loss.kill.files_read or (loss.cut and not loss.late):
-        keeper = "the data files" if loss.kill.most_lag is None else "the new master"
+        destination = "the data files" if loss.kill.most_lag is None else "the new master"
         return (
             Verdict.FAIL,
-            f"before {_fault(loss, loss.kill)}, although the write had reached {keeper}",
+            f"before {_fault(loss, loss.kill)}, although the write had reached {destination}",
         )
     return _judge_by_fsyncs(loss, loss.kill, timing)
 
@@ -243,16 +250,16 @@ def judge_loss(loss: LostJob, timing: Timing) -> tuple[Verdict, str]:
 def _judge_named(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
     """Evaluate a lost job that is known to have been unwritten, unsynced or unreplicated."""
     cut, fault = loss.cut, _fault(loss, kill)
-    oldest, where = timing.window, "before being written to disk"
+    max_age, where = timing.loss_window_ms, "before being written to disk"
     if cut:
-        oldest, where = window_of(cut.longest_fsync), "before being fsynced"
+        max_age, where = window_of(cut.longest_fsync), "before being fsynced"
     elif kill.most_lag is not None:
-        oldest, where = kill.most_lag, "before being replicated"
+        max_age, where = kill.most_lag, "before being replicated"
     if loss.late:
         return _either_side(fault)
-    if loss.age > oldest:
-        return _too_old(loss, oldest, fault)
-    return Verdict.PASS, f"within {oldest / 1000:g}s of {fault}, {where}"
+    if loss.age > max_age:
+        return _too_old(loss, max_age, fault)
+    return Verdict.PASS, f"within {max_age / 1000:g}s of {fault}, {where}"
 
 
 def _fault(loss: LostJob, kill: Killed) -> str:
@@ -279,8 +286,8 @@ def _judge_by_fsyncs(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdi
             Verdict.FAIL,
             f"before kill {kill.round}, although no fsync was delayed or in progress",
         )
-    if loss.age > timing.window:
-        return _too_old(loss, timing.window, f"kill {kill.round}")
+    if loss.age > timing.loss_window_ms:
+        return _too_old(loss, timing.loss_window_ms, f"kill {kill.round}")
     return (
         Verdict.UNKNOWN,
         f"before kill {kill.round}, and it is unknown whether an fsync was delayed",
@@ -288,8 +295,8 @@ def _judge_by_fsyncs(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdi
 
 
 def _judge_by_age(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
-    window = f"{timing.window / 1000:g}s"
-    if loss.age <= timing.window:
+    window = f"{timing.loss_window_ms / 1000:g}s"
+    if loss.age <= timing.loss_window_ms:
         return (
             Verdict.PASS,
             f"within {window} of kill {kill.round}, which happened during a slow fsync",
@@ -299,13 +306,13 @@ def _judge_by_age(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict,
             Verdict.UNKNOWN,
             f"more than {window} before a kill, and fsync times were not measured",
         )
-    return _too_old(loss, timing.window, f"kill {kill.round}")
+    return _too_old(loss, timing.loss_window_ms, f"kill {kill.round}")
 
 
 def _too_old(loss: LostJob, window: int, fault: str) -> tuple[Verdict, str]:
     """Return FAIL for a job lost outside the window, or UNKNOWN if the server was stalled."""
     cause = f"more than {window / 1000:g}s before {fault}"
-    if loss.held > window:
+    if loss.buffered_ms > window:
         return Verdict.FAIL, cause
     return Verdict.UNKNOWN, f"{cause}, but the server had been unresponsive for some time"
 
@@ -318,28 +325,28 @@ def _stuck(account: Account) -> Findings:
         (Fate.HELD, Verdict.PASS, "left in `waiting-children` because a child job failed"),
         (Fate.PENDING, Verdict.UNKNOWN, "still pending"),
     )
-    fates = account.fates
+    counts = account.outcome_counts
     return [
         (
             verdict,
-            f"{counted(fates[fate], 'acknowledged job was', 'acknowledged jobs were')} {what}",
+            f"{counted(counts[outcome], 'acknowledged job was', 'acknowledged jobs were')} {what}",
         )
-        for fate, verdict, what in kinds
-        if fates[fate]
+        for outcome, verdict, what in kinds
+        if counts[outcome]
     ]
 
 
 def _out_of_order(account: Account) -> Findings:
     findings: list[tuple[Verdict, str]] = []
-    if early := len(account.parents_early):
+    if count := len(account.parents_early):
         findings.append(
             (
                 Verdict.FAIL,
-                f"{counted(early, 'parent job')} started before all child jobs had finished",
+                f"{counted(count, 'parent job')} started before all child jobs had finished",
             )
         )
-    if early := len(account.delayed_early):
-        findings.append((Verdict.FAIL, f"{counted(early, 'delayed job')} started too early"))
+    if count := len(account.delayed_early):
+        findings.append((Verdict.FAIL, f"{counted(count, 'delayed job')} started too early"))
     return findings
 
 
@@ -347,7 +354,7 @@ def _gaps(account: Account) -> Findings:
     findings: list[tuple[Verdict, str]] = []
     if not account.entries:
         findings.append((Verdict.UNKNOWN, "no jobs were acknowledged"))
-    unlogged = account.of(Fate.UNLOGGED)
+    unlogged = account.filter_by_outcome(Fate.UNLOGGED)
     if count := sum(bool(entry.taken_for) for entry in unlogged):
         findings.append(
             (

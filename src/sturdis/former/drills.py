@@ -91,11 +91,11 @@ def drill(
     scenario = replace(scenario, load=load, **changes.scenario)
     choices = Choices(target, server, guarded, configuration, changes.modules)
     with nullcontext(folder) if folder else tempfile.TemporaryDirectory() as name:
-        place = Path(name)
+        run_dir = Path(name)
         result = run.drill(
-            scenario, choices, seed=changes.seed, rounds=changes.rounds, folder=place
+            scenario, choices, seed=changes.seed, rounds=changes.rounds, folder=run_dir
         )
-        events = log.read(place) if result.account else ()
+        events = log.read(run_dir) if result.account else ()
     phases = sorted(
         (event for event in events if isinstance(event, Phase)), key=lambda event: event.at
     )
@@ -104,12 +104,12 @@ def drill(
 
 def list_drills(request: DrillRequest) -> tuple[run.ListedDrill, ...]:
     """Return the requested drills, or all, and whether each can run on the target."""
-    wanted = [scenario_files.find(named) for named in request.drills]
-    if not wanted:
+    scenarios = [scenario_files.find(name) for name in request.drills]
+    if not scenarios:
         return run.list_drills(_choices(request))
     with run._target(_choices(request)) as target:  # noqa: SLF001  it lists shipped drills only
         return tuple(
-            run.ListedDrill(scenario, tuple(target.lacking(scenario))) for scenario in wanted
+            run.ListedDrill(scenario, tuple(target.lacking(scenario))) for scenario in scenarios
         )
 
 

@@ -74,7 +74,7 @@ def entry(finding: Entry | str, cause_line: int = sys.maxsize) -> str:
     width, label = columns(sys.stdout), finding.label
     lines = wrapped(f"{label}[{finding.id}]: {finding.text}", width, INDENT)
     lines[0] = paint(label, COLOURS.get(label, "white")) + lines[0][len(label) :]
-    seen, why, do = (
+    evidence, why, advice = (
         _below(f"{INDENT}{name:<6}", text, width) if text else ()
         for name, text in (
             ("seen:", finding.seen),
@@ -82,8 +82,8 @@ def entry(finding: Entry | str, cause_line: int = sys.maxsize) -> str:
             ("do:", commands_last(finding.do)),
         )
     )
-    lines += (*seen, *why) if len(lines) + len(seen) < cause_line else (*why, *seen)
-    return "\n".join((*lines, *do))
+    lines += (*evidence, *why) if len(lines) + len(evidence) < cause_line else (*why, *evidence)
+    return "\n".join((*lines, *advice))
 
 
 def _below(label: str, text: str, width: int) -> Sequence[str]:

@@ -74,13 +74,13 @@ def recover_from_stream(
     """Write the jobs deleted after a restore point to a new export file."""
     with temporary_folder("undo") as folder:
         search = stream.Search(request, folder, tell, scratch)
-        lost = search.follow()
-        summary = search.found(lost)
+        queue_losses = search.find_losses()
+        summary = search.found(queue_losses)
         if not summary.events:
             return Recovered((), summary.start_ms, summary.end_ms, summary.gaps)
-        search.write(lost, path)
+        search.write(queue_losses, path)
 
-    def ids(fate: str) -> dict[Queue, list[str]]:
+    def get_example_ids(fate: str) -> dict[Queue, list[str]]:
         return {
             outcome.queue: outcome.examples[fate]
             for outcome in summary.outcomes
@@ -92,19 +92,19 @@ def recover_from_stream(
         summary.start_ms,
         summary.end_ms,
         summary.gaps,
-        [queue_loss.queue for queue_loss in lost if not queue_loss.is_empty],
+        [queue_loss.queue for queue_loss in queue_losses if not queue_loss.is_empty],
         sum(outcome.jobs["back"] for outcome in summary.outcomes),
-        ids("removed"),
+        get_example_ids("removed"),
         {
             outcome.queue: outcome.removed_schedulers
             for outcome in summary.outcomes
             if outcome.removed_schedulers
         },
-        ids("reused"),
-        ids("interrupted"),
+        get_example_ids("reused"),
+        get_example_ids("interrupted"),
         frozenset(
             (queue_loss.queue.db, queue_loss.queue.key(to_text(loss.job.id)))
-            for queue_loss in lost
+            for queue_loss in queue_losses
             for loss in queue_loss.restored
             if loss.has_hash
         ),
@@ -134,7 +134,9 @@ def choose(
     """Return the last export before the requested time or bulk deletion."""
     with temporary_folder("accidents") as folder:
         chooser = choice.Chooser(store, link, names, FolderStore(str(folder)))
-        if isinstance(wanted, plan.AtTime) and (time_ms := chooser.last_before(wanted.time_ms)):
+        if isinstance(wanted, plan.AtTime) and (
+            time_ms := chooser.find_last_export_before(wanted.time_ms)
+        ):
             return storage.read_record(store, time_ms)
         times = chooser.listing.times
         if isinstance(wanted, plan.Latest) and len(times) == 1:
@@ -146,12 +148,15 @@ def choose(
 
 def loss_since(record: Record, queues: Sequence[QueueState]) -> Loss | None:
     """Return a loss for the non-empty exported queues that have since been deleted, if any."""
-    now = {state.name: state.progress for state in queues}
+    current_progress = {state.name: state.progress for state in queues}
     deleted = [
         state
         for state in record.queues
         if state.jobs
-        and (state.name not in now or retention.was_deleted(state.progress, now[state.name]))
+        and (
+            state.name not in current_progress
+            or retention.was_deleted(state.progress, current_progress[state.name])
+        )
     ]
     if not deleted:
         return None
@@ -174,7 +179,7 @@ def require_queues(store: Store, record: Record, names: Sequence[Queue]) -> None
     """Raise `archive.moment` if any of the queues is missing from the export."""
     bases = {state.name.base for state in record.queues}
     for name in (queue for queue in names if queue.base not in bases):
-        exported = [state.name.short for state in record.queues]
+        exported = [state.name.short_name for state in record.queues]
         raise ArchiveError(
             "archive.moment",
             f"the export of {shown_time(record.time_ms)} has no queue {name}",
@@ -188,9 +193,9 @@ def decide(
     job: JobLine, last: events.LastEvent, seen: events.Evidence, policy: rules.Policy
 ) -> tuple[rules.Fate, JobLine]:
     """Decide what to do with an exported job, and return the decision and its restore line."""
-    known, job = events.interpret(job, last, seen)
-    fate = rules.fate_of(known, policy)
-    return fate, rules.returning(job, fate, seen.now_ms)
+    evidence, job = events.interpret(job, last, seen)
+    decision = rules.fate_of(evidence, policy)
+    return decision, rules.returning(job, decision, seen.now_ms)
 
 
 class Missing(Struct, frozen=True):
@@ -231,7 +236,7 @@ def find_missing(
             (restore_file.queue_of(line), name): line
             for _offset, line in restore_file.lines(path)
             if isinstance(line, JobLine)
-            for name in (line.id, Conflict.of(line).new_id)
+            for name in (line.id, Conflict.from_job(line).new_id)
         }
     for group, ids in groups.items():
         group_lines = {
@@ -239,15 +244,15 @@ def find_missing(
         }
         if group_lines:
             jobs = [_job(name, line) for name, line in group_lines.items()]
-            release = next(iter(group_lines.values())).major or 0
-            yield Missing(group.gap, group.queue, group.state, group.ran, jobs, release)
+            major_version = next(iter(group_lines.values())).major or 0
+            yield Missing(group.gap, group.queue, group.state, group.ran, jobs, major_version)
 
 
 def _job(name: str, line: JobLine) -> Job:
     fields = {to_bytes(field): to_bytes(value) for field, value in line.fields.items()}
     parts = ((part, getattr(line, part)) for part in (*MORE, DEDUPLICATION))
-    more = {part: tuple(map(to_bytes, values)) for part, values in parts if values}
-    return Job(id=to_bytes(name), fields=fields, more=more, place=to_bytes(line.place))
+    extra_parts = {part: tuple(map(to_bytes, values)) for part, values in parts if values}
+    return Job(id=to_bytes(name), fields=fields, more=extra_parts, place=to_bytes(line.place))
 
 
 def matching(record: Record, link: Link, names: Sequence[Queue]) -> list[QueueState]:
@@ -261,5 +266,5 @@ def matching(record: Record, link: Link, names: Sequence[Queue]) -> list[QueueSt
     matches: list[QueueState] = []
     for group in groups or [record.queues]:
         in_target_db = [state for state in group if state.db == link.db]
-        matches += in_target_db if in_target_db and (link.is_of_db or link.db) else group
+        matches += in_target_db if in_target_db and (link.has_explicit_db or link.db) else group
     return matches

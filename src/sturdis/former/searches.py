@@ -44,19 +44,19 @@ def find_queues(
         RefusedError: The user may not run a command; so do the other functions here.
     """
     names = find_names(link, db, sample=sample, seconds=seconds)
-    ordered = names.names
-    end, looked_at = time.monotonic() + look_seconds, 0
+    sorted_names = names.names
+    deadline, offset = time.monotonic() + look_seconds, 0
     snapshots: list[queues.QueueSnapshot] = []
-    while looked_at < len(ordered) and time.monotonic() < end:
-        snapshots += look(link, ordered[looked_at : looked_at + LOOKED_AT], late_ms=late_ms)
-        looked_at += LOOKED_AT
+    while offset < len(sorted_names) and time.monotonic() < deadline:
+        snapshots += look(link, sorted_names[offset : offset + LOOKED_AT], late_ms=late_ms)
+        offset += LOOKED_AT
     return FoundQueues(
         db,
         tuple(snapshots),
         names.sample,
         total=names.total,
         searched=names.searched,
-        left_out=frozenset(ordered[looked_at:]),
+        left_out=frozenset(sorted_names[offset:]),
     )
 
 
@@ -64,19 +64,19 @@ def find_names(
     link: Connection, db: int | None = None, *, sample: int, seconds: float
 ) -> FoundNames:
     """Find the names of possible queues in the selected database; arguments as `find_queues`."""
-    total, scanned = ask(link, [("DBSIZE",), ("SCAN", 0, "COUNT", sample)])
-    keys = strings(scanned[1] if isinstance(scanned, tuple) else ())[: 2 * sample]
+    total, scan_reply = ask(link, [("DBSIZE",), ("SCAN", 0, "COUNT", sample)])
+    keys = strings(scan_reply[1] if isinstance(scan_reply, tuple) else ())[: 2 * sample]
     candidates = {queue for key in keys for queue in queues.holding(key, db)}
-    end, searched = time.monotonic() + seconds, 0
-    for named in named_queues(link, db):
-        candidates.update(named)
+    deadline, searched = time.monotonic() + seconds, 0
+    for batch in named_queues(link, db):
+        candidates.update(batch)
         searched += KEYS_A_STEP
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             break
     else:
         searched = count(total)
-    ordered = sorted(candidates, key=lambda queue: (queue.prefix, queue.name))
-    return FoundNames(tuple(ordered), keys, count(total), min(searched, count(total)))
+    sorted_names = sorted(candidates, key=lambda queue: (queue.prefix, queue.name))
+    return FoundNames(tuple(sorted_names), keys, count(total), min(searched, count(total)))
 
 
 def find_all(link: Link, seconds: float) -> Names:

@@ -30,8 +30,8 @@ def target_request(
 ) -> TargetRequest:
     """Build a `TargetRequest` from the fields that earlier releases had."""
     commands = Commands(password_file=password_file, tls=tls)
-    verb = tuple(shlex.split(naming)[1:])
-    return TargetRequest(address, password, tls=tls, commands=commands, verb=verb)
+    subcommand = tuple(shlex.split(naming)[1:])
+    return TargetRequest(address, password, tls=tls, commands=commands, verb=subcommand)
 
 
 def cluster_request(  # noqa: PLR0917  as released
@@ -113,7 +113,7 @@ def sized(spec_file: Path | None = None, environment: str | None = None) -> Size
     from sturdis.model.render import metadata
 
     file = load_spec_file(spec_file)
-    spec = file.deployment(environment).spec
+    spec = file.get_deployment(environment).spec
     files = tuple(plan.files(file, environment))
     return Sized(spec.name, spec.namespace, metadata.claim_name(spec), files)
 

@@ -95,13 +95,13 @@ class Address:
     provider: str = field(default="", compare=False, repr=False)
     """The key of the managed provider, if the user or INFO named one; see `providers.of`."""
 
-    def reaches(self, host: str, port: int) -> bool:
+    def points_to(self, host: str, port: int) -> bool:
         """Return whether this address is `host`:`port`, treating loopback names as equal."""
         same = self.host == host or (self.host in LOOPBACK and host in LOOPBACK)
         return same and self.port == port and not self.path
 
     @property
-    def named_db(self) -> int | None:
+    def explicit_db(self) -> int | None:
         """The explicitly selected database, or None if the address covers all databases."""
         return self.db if self.is_of_db or self.db else None
 
@@ -118,11 +118,11 @@ class Address:
         anonymous = replace(self, username=None, password=None, lone_user=False)
         return replace(anonymous, db=0, is_of_db=False, password_offered=False)
 
-    def with_lone_word_as_user(self) -> "Address":
+    def with_userinfo_as_username(self) -> "Address":
         """Treat the word in `WORD@host` as the user name, which may then be printed."""
         return replace(self, lone_user=False)
 
-    def with_lone_word_as_password(self) -> "Address":
+    def with_userinfo_as_password(self) -> "Address":
         """Treat the word in `WORD@host`, if there is one, as the default user's password."""
         if not self.lone_user:
             return self
@@ -198,7 +198,7 @@ def covering(printed: str, databases: Collection[int] = ()) -> str:
     """
     if not has_scheme(printed):
         return printed
-    server = parse(printed).with_lone_word_as_user()  # a printed URL never has a password
+    server = parse(printed).with_userinfo_as_username()  # a printed URL never has a password
     return (
         printed if not server.is_of_db or {*databases} == {server.db} else str(server.without_db())
     )
@@ -209,9 +209,9 @@ def resembles_address(word: str) -> bool:
 
     It has a mistyped scheme, or ends in a port after a login, an IP address or a dotted host.
     """
-    place = r"(?:.*@[\w.-]+|localhost|[\w-]+(?:\.[\w-]+)+|\[[0-9a-f:]+\]):[0-9]{2,5}(?:/[0-9]+)?"
+    location = r"(?:.*@[\w.-]+|localhost|[\w-]+(?:\.[\w-]+)+|\[[0-9a-f:]+\]):[0-9]{2,5}(?:/[0-9]+)?"
     mistyped = rf"(?:{_ANY_SCHEME})(?:[:;]+[/\\]|//).*"
-    return re.fullmatch(rf"{place}|{mistyped}", _clean(word), re.IGNORECASE) is not None
+    return re.fullmatch(rf"{location}|{mistyped}", _clean(word), re.IGNORECASE) is not None
 
 
 def from_host_and_port(host: str | None, port: str | None) -> str:
@@ -235,8 +235,8 @@ def from_host_and_port(host: str | None, port: str | None) -> str:
     if not (_SCHEME.match(host) or host.startswith("/")):
         host = f"redis://{host}"
     if not parse(host, origin="REDIS_HOST").path:
-        prefix, login, place, query = _split_url(host)
-        endpoint, slash, db = place.partition("/")
+        prefix, login, location, query = _split_url(host)
+        endpoint, slash, db = location.partition("/")
         if not re.search(r":[0-9]+$", endpoint):
             return f"{prefix}{login}{endpoint.removesuffix(':')}:{number}{slash}{db}{query}"
     return host
@@ -263,14 +263,14 @@ def _parse(text: str) -> Address:
         raise _InvalidError("the address has two schemes")
     if scheme in _SOCKET_SCHEMES:
         return _parse_socket(rest)
-    _, login, place, query = _split_url(text)
+    _, login, location, query = _split_url(text)
     options = _options(query)
-    endpoint, _, db = place.partition("/")
+    endpoint, _, db = location.partition("/")
     if login.startswith("/"):
         raise _InvalidError(
             "there are three slashes after the scheme. For a socket, write unix:///PATH"
         )
-    if "#" in place:
+    if "#" in location:
         raise _InvalidError("there is a # after the host")
     if options.get("path"):
         address = Address("", path=_socket_path(options["path"]))
@@ -312,8 +312,8 @@ def _split_url(url: str) -> tuple[str, str, str, str]:
     scheme, separator, rest = url.partition("://")
     query = _QUERY.search(rest)
     end = query.start() if query else len(rest)
-    login, at, place = rest[:end].rpartition("@")
-    return scheme + separator, login + at, place, rest[end:]
+    login, at, location = rest[:end].rpartition("@")
+    return scheme + separator, login + at, location, rest[end:]
 
 
 def _parse_socket(rest: str) -> Address:
@@ -458,21 +458,28 @@ def _tls(scheme: str, options: Mapping[str, str]) -> Tls | None:
         raise _InvalidError(
             "ioredis enables TLS for any value of ?tls=. Remove the option, or use rediss://"
         )
-    wanted = options.get("tls") or options.get("ssl", "").lower() in ("true", "1", "yes")
-    return NO_FILES if wanted or scheme in _TLS_SCHEMES else None
+    is_requested = options.get("tls") or options.get("ssl", "").lower() in ("true", "1", "yes")
+    return NO_FILES if is_requested or scheme in _TLS_SCHEMES else None
 
 
 def _with_login(address: Address, login: str, options: Mapping[str, str]) -> Address:
-    word, _, secret = login.removesuffix("@").partition(":")
-    word, secret = (unquote(part, errors="surrogateescape") for part in (word, secret))
-    for name, value in (("username", word), ("password", secret)):
+    url_user, _, url_password = login.removesuffix("@").partition(":")
+    url_user, url_password = (
+        unquote(part, errors="surrogateescape") for part in (url_user, url_password)
+    )
+    for name, value in (("username", url_user), ("password", url_password)):
         if value and options.get(name, value) != value:
             raise _InvalidError(f"there is one {name} before the @ and a different one in ?{name}=")
-    username, password = word or options.get("username"), secret or options.get("password")
+    username, password = (
+        url_user or options.get("username"),
+        url_password or options.get("password"),
+    )
     if re.search("[\ud800-\udfff]", username or ""):
         raise _InvalidError("the username is not valid UTF-8")
-    lone = bool(word) and not password and "username" not in options
-    return replace(address, username=username or None, password=password or None, lone_user=lone)
+    is_lone_user = bool(url_user) and not password and "username" not in options
+    return replace(
+        address, username=username or None, password=password or None, lone_user=is_lone_user
+    )
 
 
 def parse_metrics_url(text: str) -> str:

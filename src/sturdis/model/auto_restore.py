@@ -56,7 +56,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
     """Whether it continues an interrupted restore, whose jobs the counts may not include."""
 
     @property
-    def needs_person(self) -> bool:
+    def needs_manual_action(self) -> bool:
         """Whether lost jobs remain that must be restored or acknowledged manually."""
         return self.state in ("skipped", "failed") or self.may_have_run > 0
 
@@ -70,7 +70,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
         jobs = units.counted(self.jobs, "job") if self.losses else "the settings and finished jobs"
         # After a partial restore, some of the queues may have got no job back.
         is_partial = self.state == "restored" and self.reason
-        names = units.listed([queue.short for queue in self.queues], SHOWN_QUEUES)
+        names = units.listed([queue.short_name for queue in self.queues], SHOWN_QUEUES)
         if names and not is_partial:
             jobs += f" of {names}"
         return {
@@ -100,7 +100,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
             )
         if self.is_resumed and self.state == "restored":
             sentences.append("It continued a restore that had been interrupted.")
-        if names := units.listed([queue.short for queue in self.paused], SHOWN_QUEUES):
+        if names := units.listed([queue.short_name for queue in self.paused], SHOWN_QUEUES):
             sentences.append(f"Queues that were paused before, and stay paused: {names}.")
         if self.is_older and self.state == "restored":
             sentences.append(

@@ -82,7 +82,7 @@ def shell_command(*words: str) -> str:
         start = 2 if words[2:] and re.fullmatch(r"-[a-zA-Z]{1,2}", words[1]) else 1
         words = (
             *words[:start],
-            *(f"./{word}" if word[:1] == "-" else word for word in words[start:]),
+            *(f"./{arg}" if arg[:1] == "-" else arg for arg in words[start:]),
         )
     return powershell_command(*words) if sys.platform == "win32" else " ".join(map(_quoted, words))
 
@@ -94,14 +94,14 @@ def powershell_command(*words: str) -> str:
     return f"& {line}" if words[1:] and line[0] in "'\"" else line
 
 
-def _for_powershell(word: str) -> str:
-    word = word.replace("\0", "\\x00")
-    if _PLAIN_IN_POWERSHELL.fullmatch(word):
-        return word
+def _for_powershell(arg: str) -> str:
+    arg = arg.replace("\0", "\\x00")
+    if _PLAIN_IN_POWERSHELL.fullmatch(arg):
+        return arg
     # PowerShell treats typographic quotation marks like plain ones.
-    if word.isprintable():
-        return "'" + re.sub("['\u2018-\u201b]", r"\g<0>\g<0>", word) + "'"
-    escaped = re.sub('[`$"\u201c-\u201e]', r"`\g<0>", word)
+    if arg.isprintable():
+        return "'" + re.sub("['\u2018-\u201b]", r"\g<0>\g<0>", arg) + "'"
+    escaped = re.sub('[`$"\u201c-\u201e]', r"`\g<0>", arg)
     return (
         '"'
         + "".join(
@@ -127,71 +127,71 @@ def literally(names: Sequence[str]) -> list[str]:
     return ["--", *names] if any(map(is_misread, names)) else [*names]
 
 
-def _quoted(word: str) -> str:
+def _quoted(arg: str) -> str:
     # No argument can hold a NUL. The shell would cut the word there, which may name something else.
-    word = word.replace("\0", "\\x00")
-    if not word.isprintable():
-        return _escaped(word)
-    quoted = shlex.quote(word)
+    arg = arg.replace("\0", "\\x00")
+    if not arg.isprintable():
+        return _escaped(arg)
+    quoted = shlex.quote(arg)
     # zsh expands `=ls`, and punctuation after a word would seem to end the command.
     return f"'{quoted}'" if re.search(r"^=|,$|[^./]\.$", quoted) else quoted
 
 
-def _escape_arguments(verb: str, words: Sequence[str]) -> Sequence[str]:
+def _escape_arguments(subcommand: str, args: Sequence[str]) -> Sequence[str]:
     """Escape names and paths with `--` or `./`, so that none is read as an option or a target."""
-    name = verb.partition(" ")[0]
-    if verb == "cli":
-        start = 2 if words[:1] in (("--db",), ("--target",)) else 0
+    name = subcommand.partition(" ")[0]
+    if subcommand == "cli":
+        start = 2 if args[:1] in (("--db",), ("--target",)) else 0
         # `cli` looks for its options and for a target among the words of the Redis command too.
-        is_safe = not any(_OPTION.match(word) or has_scheme(word) for word in words[start + 1 :])
-        return words if is_safe else (*words[:start], "--", *words[start:])
-    if verb == "queues" and words[:1] == ("restore",):
-        return ("restore", *_escape_arguments("queues restore", words[1:]))
-    takes_paths = verb in _TAKE_PATHS or name in _TAKE_PATHS
-    if not (takes_paths or (name in _TAKE_NAMES and verb != "queues")):
-        return words
-    positions = _argument_positions(verb, words)
+        is_safe = not any(_OPTION.match(arg) or has_scheme(arg) for arg in args[start + 1 :])
+        return args if is_safe else (*args[:start], "--", *args[start:])
+    if subcommand == "queues" and args[:1] == ("restore",):
+        return ("restore", *_escape_arguments("queues restore", args[1:]))
+    takes_paths = subcommand in _TAKE_PATHS or name in _TAKE_PATHS
+    if not (takes_paths or (name in _TAKE_NAMES and subcommand != "queues")):
+        return args
+    positions = _argument_positions(subcommand, args)
     if takes_paths:
         # `./` also lets a caller append options. Only an archive has a target among its arguments.
         needs_prefix = (
-            is_misread if name not in ("archive", "restore") else lambda word: word[:1] == "-"
+            is_misread if name not in ("archive", "restore") else lambda arg: arg[:1] == "-"
         )
         return [
-            f"./{word}" if index in positions and needs_prefix(word) else word
-            for index, word in enumerate(words)
+            f"./{arg}" if index in positions and needs_prefix(arg) else arg
+            for index, arg in enumerate(args)
         ]
-    arguments = [words[index] for index in positions]
+    arguments = [args[index] for index in positions]
     if not any(map(is_misread, arguments)):
-        return words
-    options = [word for index, word in enumerate(words) if index not in positions and word != "--"]
+        return args
+    options = [arg for index, arg in enumerate(args) if index not in positions and arg != "--"]
     return (*options, "--", *arguments)
 
 
-def _argument_positions(verb: str, words: Sequence[str]) -> list[int]:
+def _argument_positions(subcommand: str, args: Sequence[str]) -> list[int]:
     """Return the indexes of the positional arguments."""
     positions: list[int] = []
     is_value = False
-    for index, word in enumerate(words):
-        if word == "--" and not is_value and words[index + 1 :] and verb not in _TAKE_PATHS:
-            return [*positions, *range(index + 1, len(words))]
-        is_option = bool(_OPTION.fullmatch(word))
+    for index, arg in enumerate(args):
+        if arg == "--" and not is_value and args[index + 1 :] and subcommand not in _TAKE_PATHS:
+            return [*positions, *range(index + 1, len(args))]
+        is_option = bool(_OPTION.fullmatch(arg))
         if not (is_option or is_value):
             positions.append(index)
-        is_value = is_option and word not in _FLAGS
-    minimum = _MIN_ARGUMENTS.get(verb, 0)
-    if len(positions) >= minimum or (verb, *words[:1]) == ("queues resume", "--restored"):
+        is_value = is_option and arg not in _FLAGS
+    minimum = _MIN_ARGUMENTS.get(subcommand, 0)
+    if len(positions) >= minimum or (subcommand, *args[:1]) == ("queues resume", "--restored"):
         return positions
-    if len(words) <= minimum:
-        return [*range(len(words))]
-    return positions or [1 if words[0] == "--undo" else 0]
+    if len(args) <= minimum:
+        return [*range(len(args))]
+    return positions or [1 if args[0] == "--undo" else 0]
 
 
-def _escaped(word: str) -> str:
+def _escaped(arg: str) -> str:
     plain = (
         char
         if char.isprintable() and char not in "\\'"
         else "".join(f"\\{byte:03o}" for byte in char.encode(errors="surrogateescape"))
-        for char in word
+        for char in arg
     )
     return f"$'{''.join(plain)}'"
 
@@ -238,15 +238,15 @@ class Commands:
         # Among other arguments, only its scheme marks the target. A placeholder has none.
         if target and (task or verb in ("cli", "copy", "probe")) and not has_scheme(target[0]):
             target = ["--target", *target]
-        options, rest = option_words(self._options(name)), _escape_arguments(verb, words)
+        options, rest = option_words(self._get_options(name)), _escape_arguments(verb, words)
         if self.tls.insecure and name in WITH_TARGET:
             options.append("--tls-insecure")
         is_in_cluster = self.context or "--context" in rest  # its pod has the keys
         pairs = key_options if name in _TAKE_KEYS and not is_in_cluster else []
-        keys = [word for pair in pairs for word in pair]
+        keys = [arg for pair in pairs for arg in pair]
         return f"{sturdis()} {shell_command(*verb.split(' '), *target, *options, *rest, *keys)}"
 
-    def repeated(self, verb: str, *typed: str) -> str:
+    def format_rerun(self, verb: str, *typed: str) -> str:
         """Return the command line that the user typed, to suggest running it again."""
         if verb == "queues export" and typed[-2:-1] == ("--output",):
             return self.sturdis(verb, *typed[-2:], *literally(typed[:-2]))
@@ -268,23 +268,23 @@ class Commands:
             words: The words after its options.
             namespace: None: the deployment's; empty: none, for objects without one.
         """
-        where = self.namespace if namespace is None else namespace
-        options = option_words({"--context": self.context, "-n": where})
+        effective_namespace = self.namespace if namespace is None else namespace
+        options = option_words({"--context": self.context, "-n": effective_namespace})
         return shell_command("kubectl", *options, *words)
 
-    def _options(self, verb: str) -> Mapping[str, str | None]:
+    def _get_options(self, subcommand: str) -> Mapping[str, str | None]:
         options: dict[str, str | None] = {}
-        if verb in WITH_CONTEXT:
+        if subcommand in WITH_CONTEXT:
             options["--context"] = self.context
-        if verb in WITH_NAMESPACE and self.namespace != self.spec_namespace:
+        if subcommand in WITH_NAMESPACE and self.namespace != self.spec_namespace:
             options["-n"] = self.namespace
-        if verb in WITH_SPEC and (
-            self.context or verb != "cli"
+        if subcommand in WITH_SPEC and (
+            self.context or subcommand != "cli"
         ):  # `cli` uses the spec only in a cluster
             options |= {"--spec": self.spec_file, "--env": self.environment}
-        return options | self.reach_options() if verb in WITH_TARGET else options
+        return options | self.connection_options() if subcommand in WITH_TARGET else options
 
-    def reach_options(self) -> dict[str, str | None]:
+    def connection_options(self) -> dict[str, str | None]:
         """Return the connection options (password file, TLS, master name) and their values."""
         options = {"--password-file": self.password_file, "--tls-ca": self.tls.ca}
         options |= {"--tls-cert": self.tls.cert, "--tls-key": self.tls.key}
@@ -294,21 +294,21 @@ class Commands:
     def archive_options(self) -> tuple[str, ...]:
         """Return the connection options for `archive` and `restore`, as command-line words."""
         if self.context:
-            return tuple(option_words(self._options("restore")))
+            return tuple(option_words(self._get_options("restore")))
         insecure = ["--tls-insecure"] if self.tls.insecure else []
-        return (*option_words(self.reach_options()), *insecure)
+        return (*option_words(self.connection_options()), *insecure)
 
 
-def _reads_dotenv(verb: str, words: Sequence[str]) -> bool:
+def _reads_dotenv(subcommand: str, args: Sequence[str]) -> bool:
     """Return whether a command only reads, and so takes its address from `.env` if it has none."""
-    if verb in ("doctor", "verify"):
-        return set(words) <= {"-v", "--verbose"}
-    return verb in ("queues", "queues check", "queues find", "queues memory", "queues show")
+    if subcommand in ("doctor", "verify"):
+        return set(args) <= {"-v", "--verbose"}
+    return subcommand in ("queues", "queues check", "queues find", "queues memory", "queues show")
 
 
 def option_words(options: Mapping[str, str | None]) -> list[str]:
     """Convert options to command-line arguments, skipping options without a value."""
-    return [word for option, value in options.items() if value for word in (option, value)]
+    return [arg for option, value in options.items() if value for arg in (option, value)]
 
 
 PLAIN = Commands()
@@ -327,8 +327,8 @@ def restore(store: str, which: Sequence[str], into: Sequence[str], to: Sequence[
     if namespace := pod_namespace():
         # This pod has neither a server program nor the memory for the data, and it cannot know
         # what the reader's kubeconfig calls its cluster.
-        words = shell_command("-n", namespace, *which, "--to", *to)
-        return f'{PLAIN_NAME} restore --context "$(kubectl config current-context)" {words}'
+        quoted_args = shell_command("-n", namespace, *which, "--to", *to)
+        return f'{PLAIN_NAME} restore --context "$(kubectl config current-context)" {quoted_args}'
     target, *options = into
     destination = ("--into", target) if target else ()
     return PLAIN.sturdis("restore", store, *which, *destination, *options, "--to", *to)

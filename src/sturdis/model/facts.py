@@ -119,7 +119,7 @@ class OldSnapshot(Struct, frozen=True):
     """Whether it has keys that the server's new append-only file lacks."""
 
     @property
-    def keep(self) -> str:
+    def backup_command(self) -> str:
         """The shell command that backs it up; running it twice keeps the first backup.
 
         Snapshots are replaced atomically, so a hard link serves as a copy and uses no extra space.
@@ -325,7 +325,7 @@ class ServerFacts(Struct, frozen=True):
     """The managed service that runs the server, or None if none was detected."""
 
     @property
-    def seen_info(self) -> Mapping[str, str]:
+    def info_or_empty(self) -> Mapping[str, str]:
         """The fields of `INFO`; empty if it could not be read."""
         return {} if isinstance(self.info, Unseen) else self.info
 

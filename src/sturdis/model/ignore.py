@@ -40,17 +40,17 @@ class Rules(Struct, frozen=True):
 
     rules: Sequence[Rule] = ()
 
-    def plus(self, texts: Iterable[str]) -> "Rules":
+    def with_rules(self, texts: Iterable[str]) -> "Rules":
         """Return these rules and those parsed from `texts`. Raises as `parse` does."""
         return Rules((*self.rules, *parse(texts).rules))
 
-    def accept(self, ids: Sequence[str], queue: str = "", prefix: str | None = None) -> bool:
+    def should_ignore(self, ids: Sequence[str], queue: str = "", prefix: str | None = None) -> bool:
         """Return whether any rule matches a finding."""
         return any(rule.matches(ids, queue, prefix) for rule in self.rules)
 
-    def accept_unseen(self, name: str) -> bool:
+    def should_ignore_unavailable(self, name: str) -> bool:
         """Return whether a failure to run the named check is ignored."""
-        return self.accept(unseen_ids(name))
+        return self.should_ignore(unseen_ids(name))
 
 
 def unseen_ids(name: str) -> tuple[str, str]:

@@ -34,7 +34,7 @@ class Kind(Struct, frozen=True):
         """Its name in RBAC: statefulsets.apps."""
         return f"{self.plural}.{self.group}" if self.group else self.plural
 
-    def manifest(self, **fields: Any) -> Manifest:
+    def build_manifest(self, **fields: Any) -> Manifest:
         """Return an object of this kind, with the fields in the given order."""
         return {"apiVersion": self.api_version, "kind": self.kind, **fields}
 
@@ -127,8 +127,8 @@ def kind_of(manifest: Manifest) -> Kind:
     Raises:
         KeyError: Its kind is not in `KINDS`.
     """
-    wanted = (manifest["apiVersion"], manifest["kind"])
-    return {(kind.api_version, kind.kind): kind for kind in KINDS}[wanted]
+    key = (manifest["apiVersion"], manifest["kind"])
+    return {(kind.api_version, kind.kind): kind for kind in KINDS}[key]
 
 
 def ref_of(manifest: Manifest) -> Ref:
@@ -289,19 +289,19 @@ def _may_be_filled_in(path: FieldPath) -> bool:
     return not isinstance(key, Item) and (isinstance(parent, Item) or parent not in CLOSED)
 
 
-def _drift(path: str, wanted: Any, live: Any) -> Drift:
+def _drift(path: str, desired: Any, live: Any) -> Drift:
     """Return the drift with shortened values; of multi-line text, the first differing line."""
-    if isinstance(wanted, str) and isinstance(live, str) and "\n" in wanted:
-        wanted, live = _first_line(wanted, live), _first_line(live, wanted)
-    elif wanted is ABSENT and isinstance(live, Mapping):
+    if isinstance(desired, str) and isinstance(live, str) and "\n" in desired:
+        desired, live = _first_line(desired, live), _first_line(live, desired)
+    elif desired is ABSENT and isinstance(live, Mapping):
         return Drift(path, ABSENT.value, "is set")
-    return Drift(path, *(_readable(value, path, DRIFT_SHOWN) for value in (wanted, live)))
+    return Drift(path, *(_readable(value, path, DRIFT_SHOWN) for value in (desired, live)))
 
 
 def _first_line(text: str, other: str) -> str | Absence:
     """Return the first line that `other` lacks, preferably one that is not a comment."""
-    known = set(other.splitlines())
-    new_lines = [line.strip() for line in text.splitlines() if line not in known]
+    other_lines = set(other.splitlines())
+    new_lines = [line.strip() for line in text.splitlines() if line not in other_lines]
     return next(
         (line for line in new_lines if not line.startswith("#")), next(iter(new_lines), ABSENT)
     )
@@ -356,10 +356,10 @@ class Change(Struct, frozen=True):
     def __str__(self) -> str:
         if not self.lines:
             return f"{self.path}: {self.before} → {self.after}"
-        shown = self.lines[:LINES_SHOWN]
-        more = len(self.lines) - len(shown)
-        rest = (f"… and {counted(more, 'more line')}",) if more else ()
-        return "\n".join((f"{self.path}:", *(f"  {line}" for line in (*shown, *rest))))
+        visible_lines = self.lines[:LINES_SHOWN]
+        omitted_count = len(self.lines) - len(visible_lines)
+        rest = (f"… and {counted(omitted_count, 'more line')}",) if omitted_count else ()
+        return "\n".join((f"{self.path}:", *(f"  {line}" for line in (*visible_lines, *rest))))
 
 
 def readable_differences(
@@ -403,12 +403,12 @@ def _change(path: str, before: Any, after: Any, *, foreign: bool) -> Change:
         lines = _diff_lines("" if is_masked else before, after)
         masked_line = (f"- {OF_OTHERS}",) if is_masked and before else ()
         return Change(path, "a text", "another", (*masked_line, *lines))
-    harmless = HARMLESS if path.startswith("spec.template") else frozenset()
-    shown = _masked(before, key, harmless) if is_masked else before
-    old = OF_OTHERS if is_masked and isinstance(before, str) and shown != before else None
-    old, new = old or _readable(shown, path), _readable(after, path)
+    safe_keys = HARMLESS if path.startswith("spec.template") else frozenset()
+    old_value = _masked(before, key, safe_keys) if is_masked else before
+    old = OF_OTHERS if is_masked and isinstance(before, str) and old_value != before else None
+    old, new = old or _readable(old_value, path), _readable(after, path)
     if old == new != HIDDEN:  # both were cut before they differ
-        old, new = _from_first_difference(_one_line(shown), _one_line(after))
+        old, new = _from_first_difference(_one_line(old_value), _one_line(after))
     return Change(path, old, new)
 
 
@@ -435,8 +435,8 @@ def _masked(value: Any, key: str, harmless: Collection[str]) -> Any:
 def _diff_lines(before: str, after: str) -> Iterator[str]:
     import difflib
 
-    compared = difflib.unified_diff(before.splitlines(), after.splitlines(), n=0, lineterm="")
-    for line in list(compared)[2:]:
+    diff = difflib.unified_diff(before.splitlines(), after.splitlines(), n=0, lineterm="")
+    for line in list(diff)[2:]:
         if not line.startswith("@@"):
             text = HIDDEN if SECRET_KIND.search(line[1:]) and line[1:2] != "#" else line[1:]
             yield shortened(f"{line[0]} {text}", 160)

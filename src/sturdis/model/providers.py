@@ -48,12 +48,12 @@ class Provider:
     """INFO fields that the checks read, but that the provider is known to omit."""
 
     @property
-    def more_durable(self) -> str:
+    def persistence_advice(self) -> str:
         """The advice to turn persistence on. No provider promises that the data survives it."""
         return may_empty(self.durability)
 
     @property
-    def larger_plan(self) -> str:
+    def upgrade_advice(self) -> str:
         """The advice to get more memory or connections."""
         step = f"upgrade to a larger plan or node at {self.name}"
         return step if self.resizing_keeps_data else may_empty(step)
@@ -249,11 +249,11 @@ def of(address: Address, info: Mapping[str, str] = MappingProxyType({})) -> Prov
     """
     certificate_name = address.tls.server_name if address.tls else None
     if (
-        known := BY_KEY.get(address.provider)
+        address_provider := BY_KEY.get(address.provider)
         or of_host(address.host)
         or of_host(certificate_name or "")
     ):
-        return known
+        return address_provider
     for provider in PROVIDERS:
         if (
             provider.mark

@@ -11,17 +11,17 @@ class ErrorReply(Struct, frozen=True):
     text: str
 
     @property
-    def forbidden(self) -> bool:
+    def is_forbidden(self) -> bool:
         """Whether the ACL denied access to the command or its keys."""
-        return any(sign in self.text for sign in _FORBIDDEN)
+        return any(marker in self.text for marker in _FORBIDDEN)
 
     @property
-    def withheld(self) -> bool:
+    def is_command_unavailable(self) -> bool:
         """Whether this user cannot run the command: it is forbidden, renamed or unknown."""
-        return self.forbidden or any(sign in self.text.lower() for sign in _UNKNOWN)
+        return self.is_forbidden or any(marker in self.text.lower() for marker in _UNKNOWN)
 
     @property
-    def wants_key(self) -> bool:
+    def requires_key(self) -> bool:
         """Whether a script was refused for declaring no key, as ElastiCache Serverless does."""
         return "without any input keys" in self.text
 
@@ -75,8 +75,8 @@ def strings(reply: Reply) -> tuple[bytes, ...]:
 
 def mapping(reply: Reply) -> dict[bytes, bytes]:
     """Convert an array of alternating keys and values, such as an HGETALL reply, to a dict."""
-    words = strings(reply)
-    return dict(zip(words[::2], words[1::2], strict=True))
+    items = strings(reply)
+    return dict(zip(items[::2], items[1::2], strict=True))
 
 
 def texts(reply: Reply) -> tuple[str, ...]:
@@ -155,11 +155,11 @@ def _quoted(value: bytes) -> str:
         7: "\\a",
         8: "\\b",
     }
-    shown = (
+    escaped_chars = (
         escapes.get(byte) or (chr(byte) if 32 <= byte < 127 else f"\\x{byte:02x}")  # noqa: PLR2004  printable
         for byte in value
     )
-    return '"' + "".join(shown) + '"'
+    return '"' + "".join(escaped_chars) + '"'
 
 
 def parse(text: str) -> dict[str, str]:

@@ -113,15 +113,19 @@ def accept(finding: Finding, rules: Rules) -> Finding:
     if finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE):
         return finding
     parts = tuple(accept(part, rules) for part in finding.parts)
-    open_parts = [part for part in parts if not part.accepted]
-    if rules.accept(finding.ids, finding.queue, finding.prefix) or (parts and not open_parts):
-        place = finding.queue or "the server"
-        logger.debug("%s on %s: not counted, because an ignore rule matches", finding.check, place)
+    active_parts = [part for part in parts if not part.accepted]
+    if rules.should_ignore(finding.ids, finding.queue, finding.prefix) or (
+        parts and not active_parts
+    ):
+        subject = finding.queue or "the server"
+        logger.debug(
+            "%s on %s: not counted, because an ignore rule matches", finding.check, subject
+        )
         return replace(finding, parts=parts, accepted=True)
-    if len(open_parts) == len(parts):
+    if len(active_parts) == len(parts):
         return finding
-    seen = units.joined((part.seen for part in open_parts), PARTS_SHOWN)
-    return replace(finding, parts=parts, seen=seen, do=open_parts[0].do)
+    evidence = units.joined((part.seen for part in active_parts), PARTS_SHOWN)
+    return replace(finding, parts=parts, seen=evidence, do=active_parts[0].do)
 
 
 class Report(Struct, frozen=True):

@@ -41,53 +41,53 @@ def format_of(head: bytes) -> Format | None:
 
 def is_empty(head: bytes) -> bool:
     """Return whether an RDB that begins with `head` contains no key and no function."""
-    at = _skip_aux_fields(head)
-    return at is not None and head[at : at + 1] == bytes((_END,))
+    offset = _skip_aux_fields(head)
+    return offset is not None and head[offset : offset + 1] == bytes((_END,))
 
 
 def count_keys(head: bytes) -> int | None:
     """Return the key count of an RDB's first database, or None if it is not in `head`."""
-    at = _skip_aux_fields(head)
-    following = b"" if at is None else head[at : at + 1]
-    if at is None or following != bytes((_DATABASE,)):
-        return 0 if following == bytes((_END,)) else None
-    _number, at = _length(head, at + 1)
-    return _length(head, at + 1)[0] if head[at : at + 1] == bytes((_SIZES,)) else None
+    offset = _skip_aux_fields(head)
+    opcode = b"" if offset is None else head[offset : offset + 1]
+    if offset is None or opcode != bytes((_DATABASE,)):
+        return 0 if opcode == bytes((_END,)) else None
+    _number, offset = _length(head, offset + 1)
+    return _length(head, offset + 1)[0] if head[offset : offset + 1] == bytes((_SIZES,)) else None
 
 
 def _skip_aux_fields(head: bytes) -> int | None:
-    at: int | None = _MAGIC_BYTES if format_of(head) else None
-    while at is not None and head[at : at + 1] == bytes((_FIELD,)):
-        name_end = _skip_string(head, at + 1)
-        at = None if name_end is None else _skip_string(head, name_end)
-    return at
+    offset: int | None = _MAGIC_BYTES if format_of(head) else None
+    while offset is not None and head[offset : offset + 1] == bytes((_FIELD,)):
+        name_end = _skip_string(head, offset + 1)
+        offset = None if name_end is None else _skip_string(head, name_end)
+    return offset
 
 
-def _length(head: bytes, at: int) -> tuple[int, int]:
+def _length(head: bytes, offset: int) -> tuple[int, int]:
     """Decode an RDB length and return it along with the next offset."""
-    kind, first = divmod(head[at], 0x40) if at < len(head) else (0, 0)
+    kind, first = divmod(head[offset], 0x40) if offset < len(head) else (0, 0)
     size = {0: 0, 1: 1}.get(kind, 8 if first else 4)
-    rest = int.from_bytes(head[at + 1 : at + 1 + size], "big")
-    return rest + (first << 8 * size if kind <= 1 else 0), at + 1 + size
+    rest = int.from_bytes(head[offset + 1 : offset + 1 + size], "big")
+    return rest + (first << 8 * size if kind <= 1 else 0), offset + 1 + size
 
 
 def created(head: bytes) -> int | None:
     """Return an RDB's creation time in Unix seconds, or None if it is not in `head`."""
-    at: int | None = _MAGIC_BYTES if format_of(head) else None
-    while at is not None and head[at : at + 1] == bytes((_FIELD,)):
-        name_end = _skip_string(head, at + 1)
-        at = None if name_end is None else _skip_string(head, name_end)
-        if at is not None and name_end is not None and head[:name_end].endswith(b"\x05ctime"):
-            return int.from_bytes(head[name_end + 1 : at], "little")
+    offset: int | None = _MAGIC_BYTES if format_of(head) else None
+    while offset is not None and head[offset : offset + 1] == bytes((_FIELD,)):
+        name_end = _skip_string(head, offset + 1)
+        offset = None if name_end is None else _skip_string(head, name_end)
+        if offset is not None and name_end is not None and head[:name_end].endswith(b"\x05ctime"):
+            return int.from_bytes(head[name_end + 1 : offset], "little")
     return None
 
 
-def _skip_string(head: bytes, at: int) -> int | None:
+def _skip_string(head: bytes, offset: int) -> int | None:
     """Skip an AUX value (an integer or a string under 64 bytes) and return the next offset."""
-    first = head[at] if at < len(head) else 0x80
+    first = head[offset] if offset < len(head) else 0x80
     if first in _NUMBER_BYTES:
-        return at + 1 + _NUMBER_BYTES[first]
-    return at + 1 + first if first < 0x40 else None  # noqa: PLR2004  two bits say that it is short
+        return offset + 1 + _NUMBER_BYTES[first]
+    return offset + 1 + first if first < 0x40 else None  # noqa: PLR2004  two bits say that it is short
 
 
 LOADING_FAILED = (
@@ -155,22 +155,22 @@ class Release(Struct, frozen=True):
         return f"{self.product} {dotted(self.version)}"
 
     @property
-    def tested(self) -> bool:
+    def is_tested(self) -> bool:
         """Whether this version is in the test matrix."""
         return self.version[:2] in TESTED[self.product]
 
     @property
-    def known(self) -> bool:
+    def is_known(self) -> bool:
         """Whether the format, bug and vulnerability tables cover this release series."""
         return self.version[:2] in dict(NEWEST_RDB[self.product])
 
     @property
-    def newer_than_tables(self) -> bool:
+    def is_newer_than_known(self) -> bool:
         """Whether this version is newer than every known release series."""
         return self.version[:2] > newest_known_line(self.product)
 
     @property
-    def too_old(self) -> bool:
+    def is_too_old(self) -> bool:
         """Whether this version predates the multi-part append-only file."""
         return self.version < OLDEST
 
@@ -284,21 +284,21 @@ def choose(offers: Iterable[Offer]) -> Offer:
             suitable.
     """
     rejected = []
-    for offer in offers:
-        server = offer.server
-        if offer.origin is not OfferOrigin.ON_PATH:
-            if server.too_old:
+    for candidate in offers:
+        server = candidate.server
+        if candidate.origin is not OfferOrigin.ON_PATH:
+            if server.is_too_old:
                 raise ServerError(
                     "server.too_old",
                     f"{server} at {server.path} is too old",
                     why="Sturdis needs the multi-part append-only file, added in Redis 7.0",
                     do="pass Redis 7.0 or newer, or any version of Valkey, to --server",
                 )
-            return offer
-        if server.tested and not server.too_old:
-            return offer
+            return candidate
+        if server.is_tested and not server.is_too_old:
+            return candidate
         rejected.append(
-            f"{server} at {server.path} is {'too old' if server.too_old else 'untested'}"
+            f"{server} at {server.path} is {'too old' if server.is_too_old else 'untested'}"
         )
     raise ServerError(
         "server.missing",
@@ -348,11 +348,15 @@ def can_follow(follower: Release, leader: Release, *, relaxed: bool = False) -> 
         return True
     if leader.product == "valkey":
         return reads(follower, Format("REDIS", NEWEST_SHARED_RDB))
-    sent = dict(NEWEST_RDB["redis"]).get(leader.version[:2])
-    if sent is None or not leader.tested:  # it may replicate commands that the follower lacks
+    rdb_version = dict(NEWEST_RDB["redis"]).get(leader.version[:2])
+    if (
+        rdb_version is None or not leader.is_tested
+    ):  # it may replicate commands that the follower lacks
         return False
     can_relax = relaxed and follower.product == "valkey" and follower.version >= (9, 0, 0)
-    return (can_relax and sent <= NEWEST_RELAXED_RDB) or reads(follower, Format("REDIS", sent))
+    return (can_relax and rdb_version <= NEWEST_RELAXED_RDB) or reads(
+        follower, Format("REDIS", rdb_version)
+    )
 
 
 def accepts_dump(target: Release, source: Release) -> bool:
@@ -370,14 +374,14 @@ def reads(server: Release, base: Format) -> bool:
 
     Versions newer than everything in `NEWEST_RDB` are assumed to read their own product's format.
     """
-    valkeys_own = base.magic == "VALKEY"
-    if valkeys_own and server.product != "valkey":
+    is_valkey_format = base.magic == "VALKEY"
+    if is_valkey_format and server.product != "valkey":
         return False
-    known = NEWEST_RDB[server.product]
-    if server.newer_than_tables and (valkeys_own or server.product == "redis"):
+    rdb_versions = NEWEST_RDB[server.product]
+    if server.is_newer_than_known and (is_valkey_format or server.product == "redis"):
         return True
-    newest = max((rdb for release, rdb in known if release <= server.version[:2]), default=0)
-    if server.product == "valkey" and not valkeys_own:
+    newest = max((rdb for release, rdb in rdb_versions if release <= server.version[:2]), default=0)
+    if server.product == "valkey" and not is_valkey_format:
         newest = min(newest, NEWEST_SHARED_RDB)
     return base.version <= newest
 
@@ -577,8 +581,8 @@ RECOMMENDED: dict[Product, tuple[Version, ...]] = {
 def upgrade_for(release: Release) -> Release | None:
     """Return the nearest recommended version that can read this version's data, if any."""
     oldest = max(release.version, OLDEST)  # an older one would need a second upgrade
-    later = (version for version in RECOMMENDED[release.product] if version >= oldest)
-    return next((Release(release.product, version) for version in later), None)
+    newer_versions = (version for version in RECOMMENDED[release.product] if version >= oldest)
+    return next((Release(release.product, version) for version in newer_versions), None)
 
 
 def vulnerabilities(release: Release) -> tuple[Vulnerability, ...]:

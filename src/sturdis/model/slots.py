@@ -37,7 +37,7 @@ class Node(Struct, frozen=True):
     """Its `cluster-announce-hostname`, if it has one."""
 
     @property
-    def is_here(self) -> bool:
+    def is_myself(self) -> bool:
         """Whether this is the node that was queried."""
         return "myself" in self.flags
 
@@ -53,7 +53,7 @@ class SlotMap(Struct, frozen=True):
     nodes: Sequence[Node]
 
     @property
-    def served(self) -> int:
+    def served_slot_count(self) -> int:
         """The number of slots on masters that have not failed."""
         return sum(len(part) for node in self.masters if not node.is_failed for part in node.slots)
 
@@ -63,25 +63,25 @@ class SlotMap(Struct, frozen=True):
         return tuple(node for node in self.nodes if node.slots)
 
     @property
-    def alone(self) -> tuple[Node, ...]:
+    def masters_without_replicas(self) -> tuple[Node, ...]:
         """The masters without a replica that could take over."""
-        followed = {node.master for node in self.nodes if not node.is_failed}
-        return tuple(node for node in self.masters if node.id not in followed)
+        replicated_ids = {node.master for node in self.nodes if not node.is_failed}
+        return tuple(node for node in self.masters if node.id not in replicated_ids)
 
     @property
-    def own(self) -> Sequence[range]:
+    def local_slots(self) -> Sequence[range]:
         """The slots served by the queried node."""
-        return [part for node in self.nodes if node.is_here for part in node.slots]
+        return [part for node in self.nodes if node.is_myself for part in node.slots]
 
-    def master_of(self, key: str) -> Node | None:
+    def find_master(self, key: str) -> Node | None:
         """Return the master that serves a key, or None if its slot is unassigned."""
         slot = slot_of(key)
         return next((node for node in self.nodes if any(slot in part for part in node.slots)), None)
 
-    def is_here(self, key: str) -> bool:
+    def is_local_key(self, key: str) -> bool:
         """Return whether the queried node serves a key."""
         slot = slot_of(key)
-        return any(slot in part for part in self.own)
+        return any(slot in part for part in self.local_slots)
 
 
 def parse(text: str) -> SlotMap:

@@ -79,18 +79,21 @@ class UpServer(Struct, frozen=True):
     password_file: str = ""
     """With sentinels: the file with the deployment's password."""
 
-    def answers_at(self, address: Address) -> bool:
+    def matches_address(self, address: Address) -> bool:
         """Return whether an address refers to this server or one of its Sentinels."""
         sentinels = self.sentinels.addresses if self.sentinels else ()
-        places = ((self.host, self.port), *((at.host, at.port) for at in sentinels))
-        return any(address.reaches(*place) for place in places)
+        endpoints = (
+            (self.host, self.port),
+            *((sentinel.host, sentinel.port) for sentinel in sentinels),
+        )
+        return any(address.points_to(*endpoint) for endpoint in endpoints)
 
     @property
     def url(self) -> str:
         """The URL for clients, without the password."""
         return f"redis://{_in_url(self.host)}:{self.port}"
 
-    def url_with(self, password: str | None) -> str:
+    def build_url(self, password: str | None) -> str:
         """Return the URL for clients, with the password if there is one."""
         login = "" if password is None else f":{quote(password, safe='')}@"
         return f"redis://{login}{_in_url(self.host)}:{self.port}"
@@ -196,24 +199,24 @@ def choose(
         UsageError: `usage.address`; `usage`: the options do not suit the address.
         TargetError: `target.none` or `target.ambiguous`.
     """
-    named, origin = _name(request, environ, found)
+    address_text, origin = _name(request, environ, found)
     running: RunningUp | None
-    if named is None:
+    if address_text is None:
         running = _of_command(environ, found) or _only(found, request, environ)
         address = Address(running.at.host, running.at.port)
     else:
-        address = addresses.parse(named, origin="" if origin == TYPED else origin)
+        address = addresses.parse(address_text, origin="" if origin == TYPED else origin)
         if origin == HOST_VARIABLE:
             address = _with_variables(address, environ)
-        running = next((up for up in found if up.at.answers_at(address)), None)
+        running = next((server for server in found if server.at.matches_address(address)), None)
     if running is None:
         address = _with_provider(address, environ)
-    if origin == TARGET_VARIABLE and [up.at.url for up in found] != [str(address)]:
+    if origin == TARGET_VARIABLE and [server.at.url for server in found] != [str(address)]:
         # The variable may be set for this command only, so suggested commands need an explicit
         # address.
-        request = replace(request, address=named)
+        request = replace(request, address=address_text)
     if origin in APPLICATION_VARIABLES:
-        request = replace(request, address=named)  # suggested commands may change data
+        request = replace(request, address=address_text)  # suggested commands may change data
         if password := environ.get(APPLICATION_PASSWORD_VARIABLE):
             environ = {PASSWORD_VARIABLE: password} | dict(environ)
     commands = _commands(request, address)
@@ -254,25 +257,25 @@ def _with_provider(address: Address, environ: Mapping[str, str]) -> Address:
     return replace(address, provider=key)
 
 
-def _bad_variable(name: str, wanted: str) -> UsageError:
+def _bad_variable(name: str, expected: str) -> UsageError:
     return UsageError(
         "usage.address",
         f"{name} is not valid",
-        why=f"it must be {wanted}",
+        why=f"it must be {expected}",
         do=f"correct or unset {name}",
     )
 
 
 def _name(
-    request: TargetRequest, environ: Mapping[str, str], found: Sequence[RunningUp]
+    request: TargetRequest, environ: Mapping[str, str], local_servers: Sequence[RunningUp]
 ) -> tuple[str | None, str]:
     """Return the address string and its origin. A None address means the local server."""
     if request.address is not None:
         return request.address, TYPED
-    if TARGET_VARIABLE in environ and _of_command(environ, found) is None:
+    if TARGET_VARIABLE in environ and _of_command(environ, local_servers) is None:
         return environ[TARGET_VARIABLE], TARGET_VARIABLE
     usable = [name for name in _fallbacks(request) if environ.get(name)]
-    if found or not usable:
+    if local_servers or not usable:
         return None, FROM_UP
     if usable[0] == HOST_VARIABLE:
         host, port = environ[HOST_VARIABLE], environ.get(PORT_VARIABLE, "")
@@ -286,13 +289,20 @@ def _fallbacks(request: TargetRequest) -> Sequence[str]:
     return () if request.verb[0] in CHANGING else (URL_VARIABLE,)
 
 
-def _of_command(environ: Mapping[str, str], found: Sequence[RunningUp]) -> RunningUp | None:
+def _of_command(environ: Mapping[str, str], local_servers: Sequence[RunningUp]) -> RunningUp | None:
     """Return the local Sentinel deployment whose environment this process inherited, if any.
 
     After a failover, the inherited variables still point to the original master.
     """
-    given = environ.get(TARGET_VARIABLE), environ.get(SENTINELS_VARIABLE)
-    return next((up for up in found if given == (up.at.first_url, str(up.at.sentinels))), None)
+    env_values = environ.get(TARGET_VARIABLE), environ.get(SENTINELS_VARIABLE)
+    return next(
+        (
+            server
+            for server in local_servers
+            if env_values == (server.at.first_url, str(server.at.sentinels))
+        ),
+        None,
+    )
 
 
 def _with_tls(address: Address, tls: Tls) -> Address:
@@ -360,21 +370,21 @@ def _commands(request: TargetRequest, address: Address) -> Commands:
 
 
 def _only(
-    found: Sequence[RunningUp], request: TargetRequest, environ: Mapping[str, str]
+    local_servers: Sequence[RunningUp], request: TargetRequest, environ: Mapping[str, str]
 ) -> RunningUp:
-    lasting = [up for up in found if not up.at.ephemeral]
-    for candidates in (lasting, found):
+    persistent_servers = [server for server in local_servers if not server.at.ephemeral]
+    for candidates in (persistent_servers, local_servers):
         if len(candidates) == 1:
             return candidates[0]
-    if not found:
+    if not local_servers:
         raise _no_target(request, environ)
-    urls = [up.at.url for up in found]
-    again = replace(request.commands, address=urls[0]).repeated(*request.verb)
+    urls = [server.at.url for server in local_servers]
+    suggested_command = replace(request.commands, address=urls[0]).format_rerun(*request.verb)
     raise TargetError(
         "target.ambiguous",
-        f"{len(found)} local servers are running, and no address was given",
+        f"{len(local_servers)} local servers are running, and no address was given",
         why=f"the command could mean {' or '.join(urls)}",
-        do=f"pass one of these addresses, for example:\n  {again}",
+        do=f"pass one of these addresses, for example:\n  {suggested_command}",
     )
 
 
@@ -390,7 +400,7 @@ def _no_target(request: TargetRequest, environ: Mapping[str, str]) -> TargetErro
             "change your application's data by accident"
         )
         return TargetError("target.none", what, why=why, do=add_address)
-    example = replace(request.commands, address=EXAMPLE).repeated(*request.verb)
+    example = replace(request.commands, address=EXAMPLE).format_rerun(*request.verb)
     return TargetError(
         "target.none",
         what,

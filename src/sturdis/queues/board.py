@@ -35,12 +35,12 @@ def command(modules: Path) -> Sequence[str]:
     Raises:
         MachineError: `machine.no_board`: Node or a package is missing.
     """
-    program = shutil.which("node")
+    node_path = shutil.which("node")
     missing = [name for name in PACKAGES if not (modules / "node_modules" / name).is_dir()]
-    if program is None or missing:
+    if node_path is None or missing:
         why = (
             f"{missing[0]} was not found in {modules}/node_modules"
-            if program
+            if node_path
             else "Node.js was not found on PATH"
         )
         install = f"{shell_command('cd', str(modules))} && {shell_command(*INSTALL)}"
@@ -50,7 +50,7 @@ def command(modules: Path) -> Sequence[str]:
             why=why,
             do=f"install Node.js 20 or newer, then install the packages:\n  {install}",
         )
-    return (program, str(SCRIPT), str(modules.resolve()))
+    return (node_path, str(SCRIPT), str(modules.resolve()))
 
 
 class Board(AbstractContextManager["Board"]):

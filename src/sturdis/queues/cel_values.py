@@ -49,12 +49,12 @@ def value_of(job: Job, state: str, name: str) -> object:
             return state
         case "attempts":
             return _whole_number(name, next(filter(None, map(get, ATTEMPTS)), b""))
-    stored = get(name.encode(), b"")
+    raw_value = get(name.encode(), b"")
     if name in NUMBERS:
-        return _whole_number(name, stored)
+        return _whole_number(name, raw_value)
     if name in TEXTS:
-        return stored.decode(errors="surrogateescape")
-    return loads(name, stored or b"null", _integer, float)
+        return raw_value.decode(errors="surrogateescape")
+    return loads(name, raw_value or b"null", _integer, float)
 
 
 def _integer(digits: str) -> int | float:
@@ -62,8 +62,8 @@ def _integer(digits: str) -> int | float:
     return int(digits) if is_short and -(2**63) <= int(digits) < 2**64 else float(digits)
 
 
-def _whole_number(name: str, stored: bytes) -> int:
-    value = loads(name, stored or b"0", _integer, float)
+def _whole_number(name: str, raw_value: bytes) -> int:
+    value = loads(name, raw_value or b"0", _integer, float)
     if isinstance(value, int | float) and abs(value) < 2**63 and value == int(value):
         return int(value)
     raise UnevaluableError(f"{name} is not an integer")
@@ -76,51 +76,52 @@ class Substitution:
     """
 
     def __init__(self, stand_ins: Mapping[int, int]) -> None:
-        self._stand_ins = stand_ins
+        self._placeholders = stand_ins
         self.has_replaced = False
         self.has_met_stand_in = False
 
-    def in_value(self, value: object, depth: int = 0) -> object:
+    def replace_in_value(self, value: object, depth: int = 0) -> object:
         """Recursively replace unsupported characters in a value's strings and keys.
 
         Raises:
             UnevaluableError: It is nested too deeply.
         """
         if isinstance(value, str):
-            return self.in_text(value)
+            return self.replace_in_text(value)
         if depth > DEEPEST:
             raise UnevaluableError(f"a value is nested more than {DEEPEST} levels deep")
         if isinstance(value, dict):
             return {
-                self.in_text(key): self.in_value(item, depth + 1) for key, item in value.items()
+                self.replace_in_text(key): self.replace_in_value(item, depth + 1)
+                for key, item in value.items()
             }
         if isinstance(value, list):
-            return [self.in_value(item, depth + 1) for item in value]
+            return [self.replace_in_value(item, depth + 1) for item in value]
         return value
 
-    def in_text(self, text: str) -> str:
+    def replace_in_text(self, text: str) -> str:
         """Replace unsupported characters in a string with placeholders."""
         if not text.isascii() and STAND_IN.search(text):
             self.has_met_stand_in = True
         if not _UNSUPPORTED.search(text):
             return text
         self.has_replaced = True
-        return text.translate(self._stand_ins)
+        return text.translate(self._placeholders)
 
-    def in_expression(self, expression: str) -> str:
+    def replace_in_expression(self, expression: str) -> str:
         """Replace unsupported characters in an expression, including escapes in string literals."""
 
-        def in_escape(match: re.Match[str]) -> str:
+        def replace_escape(match: re.Match[str]) -> str:
             if match["high"]:  # a surrogate pair, which is how JSON encodes emoji
                 return bytes.fromhex(match["high"] + match["low"]).decode("utf-16-be")
             if digits := match["four"] or match["eight"] or match["nul"]:
-                return self.in_text(chr(int(digits, 16)))
+                return self.replace_in_text(chr(int(digits, 16)))
             return match[0]
 
-        def in_literal(match: re.Match[str]) -> str:
-            return match[0] if match["raw"] else _ESCAPE.sub(in_escape, match[0])
+        def replace_literal(match: re.Match[str]) -> str:
+            return match[0] if match["raw"] else _ESCAPE.sub(replace_escape, match[0])
 
-        return _LITERAL.sub(in_literal, self.in_text(expression))
+        return _LITERAL.sub(replace_literal, self.replace_in_text(expression))
 
 
 _LITERAL = re.compile(

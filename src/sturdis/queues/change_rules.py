@@ -39,7 +39,7 @@ def states_for(action: Action, wanted: Search) -> Sequence[str]:
     """
     if wanted.states:
         return wanted.states
-    if action == "remove" and not wanted.is_narrow:
+    if action == "remove" and not wanted.has_filters:
         raise UsageError(
             "usage",
             "specify which jobs to remove",
@@ -95,11 +95,11 @@ def plan(
         RefusedError: The user may not read the queue.
     """
     major, unevaluated = releases.release_of(link, queue, release), Unevaluated()
-    stayed: dict[bytes, str] = {}
+    unchanged: dict[bytes, str] = {}
     matches = find.find(link, queue, search, searched, unevaluated)
-    selected = find.select(find.changeable(link, queue, action, matches, stayed))
-    skipped = _skipped(link, queue, search, [stayed, *selected.places.values()])
-    if skipped and not (selected.count or stayed):
+    selected = find.select(find.changeable(link, queue, action, matches, unchanged))
+    skipped = _skipped(link, queue, search, [unchanged, *selected.places.values()])
+    if skipped and not (selected.count or unchanged):
         raise UsageError(
             "usage",
             f"nothing to {action} in {queue}",
@@ -108,7 +108,15 @@ def plan(
             "state with --state",
         )
     return Plan(
-        action, queue, selected, major, unevaluated, skipped, stayed, resets_attempts, search.states
+        action,
+        queue,
+        selected,
+        major,
+        unevaluated,
+        skipped,
+        unchanged,
+        resets_attempts,
+        search.states,
     )
 
 
@@ -121,14 +129,14 @@ def _skipped(
     existing = lookup.existing_ids(link, queue, missing)
     states = {job: state for job, (state, _) in lookup.states_of(link, queue, existing).items()}
 
-    def why(job: bytes) -> str:
+    def get_reason(job: bytes) -> str:
         if job not in existing:
             return "does not exist"
-        if states.get(job) in search.parts:
+        if states.get(job) in search.states_to_read:
             return "does not match the filters"
         return f"is {states.get(job, 'not in any state')}"
 
-    return {job: why(job) for job in missing}
+    return {job: get_reason(job) for job in missing}
 
 
 def described(skipped: Mapping[bytes, str]) -> str:
@@ -159,13 +167,13 @@ def carry_out(
 
     `stayed` collects the jobs that were not changed, with the reason for each.
     """
-    places, stayed = wanted.selected.places, {} if stayed is None else stayed
-    pending = {job: state for state, jobs in places.items() for job in jobs}
+    positions, stayed = wanted.selected.places, {} if stayed is None else stayed
+    pending = {job: state for state, jobs in positions.items() for job in jobs}
     total = 0
     change = Change(
         link, wanted.action, wanted.queue, export, wanted.release, wanted.resets_attempts
     )
-    for step in change.steps(places):
+    for step in change.steps(positions):
         for job in (*step.changed, *step.reasons):
             pending.pop(job, None)
         stayed |= step.reasons

@@ -163,20 +163,22 @@ class Change:
         budget.of(self.link).purpose = "change"
         for state, jobs in places.items():
             self._state = state
-            if self._file and not self._is_recorded:
+            if self._export_id and not self._is_recorded:
                 history.require_readable(self.link, self.queue)
-                self._script("begin", ())
+                self._run_script("begin", ())
                 self._is_recorded = True
             is_list = lists.BY_NAME[self._state].count == "LLEN"
             try:
-                for step in self._in_list(jobs) if is_list else self._in_sorted_set(jobs):
+                for step in (
+                    self._change_list_jobs(jobs) if is_list else self._change_sorted_set_jobs(jobs)
+                ):
                     yield step
                     require_success(self.link, self.action, self.queue, step)
             finally:
-                self._keep([*self._saved])
+                self._mark_unchanged([*self._saved])
 
     @property
-    def _file(self) -> str:
+    def _export_id(self) -> str:
         """The export's id if unfinished jobs are being saved and removed; otherwise empty.
 
         The server records the id, since restoring such jobs makes them run.
@@ -184,76 +186,80 @@ class Change:
         would_run = self.action == "remove" and self._state not in FINISHED
         return self.export.name if would_run and self.export.path is not None else ""
 
-    def _in_sorted_set(self, places: Mapping[bytes, bytes]) -> Iterator[Step]:
+    def _change_sorted_set_jobs(self, positions: Mapping[bytes, bytes]) -> Iterator[Step]:
         """Change jobs in score order, so that retried jobs keep their order."""
-        ordered = sorted(places, key=lambda job: (float(places[job] or 0), places[job] and job))
-        at_once = CLEANED_AT_ONCE if self.action == "clean" else AT_ONCE
+        ordered = sorted(
+            positions, key=lambda job: (float(positions[job] or 0), positions[job] and job)
+        )
+        batch_size = CLEANED_AT_ONCE if self.action == "clean" else AT_ONCE
         for start in range(0, len(ordered), SAVED_AT_ONCE):
-            batch = {job: places[job] for job in ordered[start : start + SAVED_AT_ONCE]}
+            batch = {job: positions[job] for job in ordered[start : start + SAVED_AT_ONCE]}
             self._save(batch)
             ids = iter(batch)
-            while chunk := [*islice(ids, at_once)]:
+            while chunk := [*islice(ids, batch_size)]:
                 step = self._run(chunk)
-                self._keep(chunk)
+                self._mark_unchanged(chunk)
                 yield step
 
-    def _in_list(self, places: Mapping[bytes, bytes]) -> Iterator[Step]:
+    def _change_list_jobs(self, positions: Mapping[bytes, bytes]) -> Iterator[Step]:
         """Change jobs in one pass from the list's tail.
 
         In that order, a restore puts each job's predecessor back before the job itself.
         """
         key = self.queue.key(lists.BY_NAME[self._state].part)
-        cursor, pending, slack = ListCursor(self.link, key), set(places), SLACK
+        cursor, pending, margin = ListCursor(self.link, key), set(positions), SLACK
         while pending:
             if not (offsets := cursor.read(pending, AT_ONCE)):
                 step = Step((), ())
             else:
-                self._save({job: places[job] for job in offsets if job not in self._saved})
+                self._save({job: positions[job] for job in offsets if job not in self._saved})
                 first, last = min(offsets.values()), max(offsets.values())
-                step = self._run([*offsets], max(0, first - slack), last + slack)
+                step = self._run([*offsets], max(0, first - margin), last + margin)
                 settled = offsets.keys() - set(step.absent)
                 pending -= settled
-                self._keep(settled)
+                self._mark_unchanged(settled)
                 yield step
             if step.absent:  # taken by workers, or moved further than expected: look again
-                slack = min(4 * slack, WINDOW)
+                margin = min(4 * margin, WINDOW)
             elif cursor.is_at_end:
                 return
             else:
                 cursor.advance(set(step.changed))
 
-    def _keep(self, ids: Iterable[bytes]) -> None:
+    def _mark_unchanged(self, ids: Iterable[bytes]) -> None:
         """Record in the export which of these jobs were saved but not changed."""
-        kept = self._saved.intersection(ids)
-        self._saved -= kept
-        self.export.keep(self.queue, self._state, kept)
+        unchanged_ids = self._saved.intersection(ids)
+        self._saved -= unchanged_ids
+        self.export.mark_unchanged(self.queue, self._state, unchanged_ids)
 
-    def _save(self, places: Mapping[bytes, bytes]) -> None:
+    def _save(self, positions: Mapping[bytes, bytes]) -> None:
         """Write the jobs that still exist to the export, durably."""
-        if self.export.path is None or not places:
+        if self.export.path is None or not positions:
             return
-        written: list[bytes] = []
-        for jobs in reader.read(self.link, self.queue, places):
+        saved_ids: list[bytes] = []
+        for jobs in reader.read(self.link, self.queue, positions):
             self.export.save(self.queue, self._state, jobs, self.release)
-            written += (job.id for job in jobs)
+            saved_ids += (job.id for job in jobs)
         self.export.sync()
-        self._saved.update(written)
+        self._saved.update(saved_ids)
 
     def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> Step:
         sent = self._saved.intersection(ids)
         self._saved -= sent  # if no reply arrives, we cannot know whether they were changed
-        step = _step(self._script("reset" if self.resets_attempts else "", ids, first, last))
+        step = _step(self._run_script("reset" if self.resets_attempts else "", ids, first, last))
         unchanged = sent.difference(step.changed)
         if step.error:  # an aborted script may have changed jobs that it did not report
-            unchanged = unchanged.intersection(step.absent) | self._untouched(unchanged)
+            unchanged = unchanged.intersection(step.absent) | self._find_unchanged_ids(unchanged)
         self._saved |= unchanged
         return step
 
-    def _script(self, option: str, ids: Sequence[bytes], first: int = 0, last: int = 0) -> Reply:
-        task = (self.action, option, lists.BY_NAME[self._state].part, self._file, first, last)
+    def _run_script(
+        self, option: str, ids: Sequence[bytes], first: int = 0, last: int = 0
+    ) -> Reply:
+        task = (self.action, option, lists.BY_NAME[self._state].part, self._export_id, first, last)
         return scripts.run(self.link, "change", self.queue, self.release, *task, *ids)
 
-    def _untouched(self, ids: set[bytes]) -> set[bytes]:
+    def _find_unchanged_ids(self, ids: set[bytes]) -> set[bytes]:
         """Return the ids that verifiably still have their hash and are still in the state."""
         with suppress(RefusedError, TargetError):
             existing = lookup.existing_ids(self.link, self.queue, [*ids])

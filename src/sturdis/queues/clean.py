@@ -38,7 +38,7 @@ class Retention(Struct, frozen=True):
     failed: float | None = None
     """Seconds to keep failed jobs; None keeps all."""
 
-    def ages(self) -> Iterator[tuple[str, float]]:
+    def iter_max_ages(self) -> Iterator[tuple[str, float]]:
         """Yield each state that is cleaned, with its retention in seconds."""
         yield "completed", self.completed
         if self.failed is not None:
@@ -101,17 +101,17 @@ def plan(
     now_ms = _now_ms(link)
     parts: list[Part] = []
     with Masters(link, one_node=whole_node) as masters:
-        use = memory.total_use(masters)
+        usage = memory.total_use(masters)
         if names:
             candidates = reading.Names(((None, tuple(names)),), 0, 0)
         else:
-            own_db_only = link.is_of_db and not whole_node
+            own_db_only = link.has_explicit_db and not whole_node
             candidates = reading.find_on(masters, own_db_only=own_db_only, progress=progress)
         snapshot = reading.look_on(masters, candidates)
         for db, _names in candidates.by_db:
             in_db = (queue for queue in snapshot.figures if queue.db == db)
-            for master, master_link, on_master in masters.with_queues(in_db):
-                with masters.using(master), keyspace.selected(master_link, db):
+            for master, master_link, on_master in masters.iter_queue_owners(in_db):
+                with masters.use_master(master), keyspace.selected(master_link, db):
                     parts += _parts(
                         master_link,
                         [snapshot.figures[queue] for queue in on_master],
@@ -119,19 +119,21 @@ def plan(
                         now_ms,
                     )
         coverage = search.updated(snapshot.coverage, masters)
-        planned = {queue for queue in snapshot.figures if masters.name_of(queue) in masters.links}
+        planned = {
+            queue for queue in snapshot.figures if masters.get_master_name(queue) in masters.links
+        }
         if names and planned >= set(names):
             coverage = Coverage(unread=coverage.unread)  # other masters do not matter
-    return CleanPlan(use, tuple(sorted(parts, key=lambda part: -(part.size or 0))), coverage)
+    return CleanPlan(usage, tuple(sorted(parts, key=lambda part: -(part.size or 0))), coverage)
 
 
 def _parts(
-    link: Link, all_figures: Sequence[QueueFigures], retention: Retention, now_ms: int
+    link: Link, all_stats: Sequence[QueueFigures], retention: Retention, now_ms: int
 ) -> Iterator[Part]:
-    for state, seconds in retention.ages():
-        counts = {figures.queue: figures.counts.get(state, 0) for figures in all_figures}
+    for state, seconds in retention.iter_max_ages():
+        counts = {stats.queue: stats.counts.get(state, 0) for stats in all_stats}
         yield from _finished(link, state, counts, now_ms - round(1000 * seconds))
-    yield from _events(link, [job.queue for job in all_figures if job.events > EVENTS_KEPT])
+    yield from _events(link, [stats.queue for stats in all_stats if stats.events > EVENTS_KEPT])
 
 
 def _now_ms(link: Link) -> int:
@@ -202,19 +204,19 @@ def clean(
     """
     cleaned = Cleaned()
 
-    def may_stop(master_link: Link) -> bool:
-        return is_enough() or (until_free and memory.memory_use(master_link).is_low)
+    def should_stop(master_link: Link) -> bool:
+        return is_enough() or (until_free and memory.memory_use(master_link).is_below_target)
 
     with Masters(link) as masters:
         for part in wanted.parts:
-            master_link = masters.link_of(part.queue)
+            master_link = masters.get_connection(part.queue)
             with keyspace.selected(master_link, part.queue.db):
                 if part.kind == "events":
-                    if not may_stop(master_link):
+                    if not should_stop(master_link):
                         trim = ("XTRIM", part.queue.key("events"), "MAXLEN", EVENTS_KEPT)
                         cleaned.events += count(ask(master_link, [trim])[0])
                     continue
-                for step in _delete(master_link, part, export, partial(may_stop, master_link)):
+                for step in _delete(master_link, part, export, partial(should_stop, master_link)):
                     cleaned.jobs += len(step.changed)
                     cleaned.others += [text(part.queue.key(job)) for job in step.others]
                     done(cleaned)
@@ -222,30 +224,30 @@ def clean(
 
 
 def _delete(
-    link: Link, part: Part, export: Export, is_enough: Callable[[], bool]
+    link: Link, part: Part, export: Export, should_stop: Callable[[], bool]
 ) -> Iterator[Step]:
     """Delete finished jobs, the oldest first, and yield each step."""
-    key, kept = part.queue.key(part.kind), 0
-    while not is_enough():
+    key, skipped_count = part.queue.key(part.kind), 0
+    while not should_stop():
         if export.path is None:
-            step = changes.clean_oldest(link, part.queue, part.kind, part.before_ms, kept)
+            step = changes.clean_oldest(link, part.queue, part.kind, part.before_ms, skipped_count)
             if not (step.changed or step.others or step.stayed):
                 return
-            kept += len(step.others) + step.stayed
+            skipped_count += len(step.others) + step.stayed
             yield step
             changes.require_success(link, "clean", part.queue, step)
             continue
-        limit = ("WITHSCORES", "LIMIT", kept, BATCH_JOBS)
+        limit = ("WITHSCORES", "LIMIT", skipped_count, BATCH_JOBS)
         (reply,) = ask(link, [("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", *limit)])
-        if not (places := lists.scores(reply)):
+        if not (positions := lists.scores(reply)):
             return
-        undeleted = set(places)
-        for step in changes.change(link, "clean", part.queue, part.kind, places, export=export):
+        undeleted = set(positions)
+        for step in changes.change(link, "clean", part.queue, part.kind, positions, export=export):
             undeleted.difference_update(step.changed)
             yield step
         # The next page skips the jobs that are still there, such as children that a parent awaits.
         scores = ask(link, (("ZSCORE", key, job) for job in undeleted))
-        kept += sum(score is not None for score in scores)
+        skipped_count += sum(score is not None for score in scores)
 
 
 former.forward(__name__)

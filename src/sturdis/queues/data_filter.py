@@ -56,7 +56,7 @@ class DataFilter(Struct, frozen=True):
     values: tuple[object, ...]
     """The accepted values: `42` matches both the number and the string."""
 
-    def holds(self, data: object) -> bool:
+    def matches(self, data: object) -> bool:
         """Return whether the parsed job data has an accepted value at the path."""
         for step in self.path:
             if isinstance(data, dict) and step in data:
@@ -123,13 +123,13 @@ def contains(stored: bytes, text: str) -> bool:
     Raises:
         UnevaluableError: The text was not found in data that is not JSON.
     """
-    is_stored = text.encode(errors="surrogatepass") in stored
-    if is_stored and '"' in text:
+    is_raw_match = text.encode(errors="surrogatepass") in stored
+    if is_raw_match and '"' in text:
         return True
     try:
         return any(text in string for string in _texts(loads("data", stored)))
     except UnevaluableError:
-        if is_stored:
+        if is_raw_match:
             return True
         raise
 

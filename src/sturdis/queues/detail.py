@@ -77,7 +77,7 @@ def look(link: Link, queue: Queue) -> Detail:
     now_ms = clock.now_ms()
     repeat = queue.key("repeat")
     groups = ("EXISTS", *(queue.key(part) for part in GROUP_KEYS))
-    next_runs, scheduled, has_groups = ask(
+    next_runs, scheduler_count, has_groups = ask(
         link, [("ZRANGE", repeat, 0, SHOWN - 1), ("ZCARD", repeat), groups]
     )
     return Detail(
@@ -86,7 +86,7 @@ def look(link: Link, queue: Queue) -> Detail:
         slowest(_finished(link, queue, "completed", "name", "processedOn")),
         _workers(link, queue),
         tuple(_schedulers(link, queue, strings(next_runs), now_ms)),
-        count(scheduled),
+        count(scheduler_count),
         has_groups=count(has_groups) > 0,
     )
 
@@ -161,16 +161,22 @@ def _has_active_scheduled_job(link: Link, queue: Queue) -> bool:
 
 def _is_lost(link: Link, queue: Queue, job: bytes) -> bool:
     """Return whether an unfinished job is in no state, as after Bull's `empty()`."""
-    scored = [("ZSCORE", queue.key(part), job) for part in SCORED]
-    if ask(link, scored) != [None] * len(scored):
+    score_commands = [("ZSCORE", queue.key(part), job) for part in SCORED]
+    if ask(link, score_commands) != [None] * len(score_commands):
         return False
     # Check the states in the order in which jobs move, and the lists twice, so that a moving job is
     # not missed.
-    listed = [("LPOS", queue.key(part), job) for part in LISTS.values()]
-    *places, fields = ask(
-        link, [*listed, *scored, *listed, ("HMGET", queue.key(job), "timestamp", "gid")]
+    list_commands = [("LPOS", queue.key(part), job) for part in LISTS.values()]
+    *positions, fields = ask(
+        link,
+        [
+            *list_commands,
+            *score_commands,
+            *list_commands,
+            ("HMGET", queue.key(job), "timestamp", "gid"),
+        ],
     )
     match fields:
         case (bytes(), None):
-            return all(place is None for place in places)
+            return all(position is None for position in positions)
     return False

@@ -38,17 +38,17 @@ class Index:
 
     def __init__(self, database: sqlite3.Connection, queues: Iterable[Queue]) -> None:
         self._database = database
-        self._numbers = {queue: number for number, queue in enumerate(queues)}
+        self._queue_ids = {queue: number for number, queue in enumerate(queues)}
 
     def add(self, queue: Queue, ids: Iterable[bytes]) -> None:
         """Record job ids, ignoring duplicates."""
-        number = self._numbers[queue]
+        number = self._queue_ids[queue]
         rows = [(number, job) for job in ids]
         self._database.executemany("INSERT OR IGNORE INTO jobs (queue, id) VALUES (?, ?)", rows)
 
-    def rank(self, queue: Queue, state: str, ranked: Ranked) -> None:
+    def record_ranks(self, queue: Queue, state: str, ranked: Ranked) -> None:
         """Record jobs with their positions in a list."""
-        number = self._numbers[queue]
+        number = self._queue_ids[queue]
         self._database.executemany(
             "INSERT INTO jobs VALUES (?1, ?2, ?3, ?4) ON CONFLICT (queue, id)"
             " DO UPDATE SET rank = ?3, list = ?4 WHERE rank IS NULL",
@@ -57,24 +57,24 @@ class Index:
 
     def forget(self, queue: Queue, ids: Iterable[bytes]) -> None:
         """Drop jobs that no longer exist, so that a new job of the same id counts as unwritten."""
-        rows = [(self._numbers[queue], job) for job in ids]
+        rows = [(self._queue_ids[queue], job) for job in ids]
         self._database.executemany("DELETE FROM jobs WHERE queue = ? AND id = ?", rows)
 
-    def batches(self, queue: Queue) -> Iterator[dict[bytes, str | None]]:
+    def iter_batches(self, queue: Queue) -> Iterator[dict[bytes, str | None]]:
         """Yield batches that map job ids to their lists.
 
         Jobs in no list come first, with None; the others follow in list order.
         """
         select = "SELECT id, list FROM jobs WHERE queue = ? AND rank IS"
         for query in (f"{select} NULL", f"{select} NOT NULL ORDER BY rank"):
-            yield from map(dict, self._select(query, self._numbers[queue]))
+            yield from map(dict, self._select(query, self._queue_ids[queue]))
 
-    def set_aside(self, job: bytes, digest: int) -> None:
+    def add_unplaced(self, job: bytes, digest: int) -> None:
         """Record a job that is in no state, with a digest of its fields."""
         self._database.execute("INSERT INTO unplaced (id, digest) VALUES (?, ?)", (job, digest))
 
     def has_unplaced(self) -> bool:
-        """Return whether `set_aside` has recorded any job that was in no state."""
+        """Return whether `add_unplaced` has recorded any job that was in no state."""
         return bool(self._database.execute("SELECT 1 FROM unplaced LIMIT 1").fetchone())
 
     def rank_unplaced(self, state: str, ranked: Ranked) -> None:
@@ -94,19 +94,19 @@ class Index:
         self, queue: Queue, job: bytes, state: str | None, ahead: str = "", rank: int = 0
     ) -> None:
         """Defer a parent until its children are written. See `Listing` for the other arguments."""
-        row = (self._numbers[queue], job, state, to_bytes(ahead), rank)
+        row = (self._queue_ids[queue], job, state, to_bytes(ahead), rank)
         self._database.execute("INSERT INTO parents VALUES (?, ?, ?, ?, ?)", row)
 
-    def listing(self, queue: Queue, job: bytes) -> Listing:
+    def get_list_position(self, queue: Queue, job: bytes) -> Listing:
         """Return the list position of a postponed job."""
         query = "SELECT list, ahead, rank FROM parents WHERE queue = ? AND id = ?"
-        row = self._database.execute(query, (self._numbers[queue], job)).fetchone()
+        row = self._database.execute(query, (self._queue_ids[queue], job)).fetchone()
         return Listing(row[0], to_text(row[1]), row[2]) if row else Listing(None)
 
-    def parents(self, queue: Queue) -> Iterator[list[bytes]]:
+    def iter_postponed_parents(self, queue: Queue) -> Iterator[list[bytes]]:
         """Yield the postponed parents of a queue; the caller marks each batch as written."""
         query = "SELECT id FROM parents WHERE queue = ? LIMIT ?"
-        while rows := self._database.execute(query, (self._numbers[queue], BATCH)).fetchall():
+        while rows := self._database.execute(query, (self._queue_ids[queue], BATCH)).fetchall():
             yield [job for (job,) in rows]
 
     def is_written(self, queue: Queue, job: bytes) -> bool:
@@ -115,24 +115,24 @@ class Index:
             "SELECT 1 FROM jobs WHERE queue = ?1 AND id = ?2"
             " AND NOT EXISTS (SELECT 1 FROM parents WHERE queue = ?1 AND id = ?2)"
         )
-        return bool(self._database.execute(query, (self._numbers[queue], job)).fetchone())
+        return bool(self._database.execute(query, (self._queue_ids[queue], job)).fetchone())
 
     def mark_written(self, queue: Queue, job: bytes) -> str | None:
         """Mark a postponed or new job as written, and return the list that it was in, if any."""
-        state, row = self.listing(queue, job).state, (self._numbers[queue], job)
+        state, row = self.get_list_position(queue, job).state, (self._queue_ids[queue], job)
         self._database.execute("DELETE FROM parents WHERE queue = ? AND id = ?", row)
         self.add(queue, [job])
         return state
 
     def add_names(self, queue: Queue, kind: str, names: Iterable[bytes]) -> None:
         """Record schedulers or key suffixes, each once."""
-        rows = [(self._numbers[queue], kind, name) for name in names]
+        rows = [(self._queue_ids[queue], kind, name) for name in names]
         self._database.executemany("INSERT OR IGNORE INTO names VALUES (?, ?, ?)", rows)
 
-    def names(self, queue: Queue, kind: str) -> Iterator[list[bytes]]:
+    def iter_name_batches(self, queue: Queue, kind: str) -> Iterator[list[bytes]]:
         """Yield what `add_names` recorded, in batches."""
         query = "SELECT name FROM names WHERE queue = ? AND kind = ?"
-        for rows in self._select(query, self._numbers[queue], kind):
+        for rows in self._select(query, self._queue_ids[queue], kind):
             yield [name for (name,) in rows]
 
     def _select(self, query: str, *values: object) -> Iterator[Sequence[Any]]:

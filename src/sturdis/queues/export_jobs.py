@@ -78,7 +78,7 @@ class JobExporter:
         self.majors, self._progress = majors, progress
         budget.of(link).purpose = "save"
         self._owners = layout.Owners(majors)
-        self._last: dict[Queue, tuple[str, int]] = {}
+        self._last_positions: dict[Queue, tuple[str, int]] = {}
         """For each queue, the id and rank of the last job of its lists so far."""
 
     def common_fields(self, queue: Queue) -> dict[str, Any]:
@@ -89,13 +89,13 @@ class JobExporter:
 
     def scan(self, queues: Collection[Queue] = (), at_once: int = KEYS_A_STEP) -> None:
         """Index the jobs and deduplication keys of these queues (default: all) in one SCAN."""
-        wanted = set(queues or self.majors)
-        shared = common_prefix([queue.key("") for queue in wanted])
-        pattern = re.sub(r"([*?\[\]\\])", r"\\\1", shared) + "*"
+        selected_queues = set(queues or self.majors)
+        prefix = common_prefix([queue.key("") for queue in selected_queues])
+        pattern = re.sub(r"([*?\[\]\\])", r"\\\1", prefix) + "*"
         for keys in steps(self.link, "MATCH", pattern, at_once=at_once):
             suffixes: dict[Queue, list[bytes]] = defaultdict(list)
             for queue, suffix in filter(None, map(self._owners.locate, keys)):
-                if queue not in wanted:
+                if queue not in selected_queues:
                     continue
                 if suffix and suffix not in RESERVED:
                     suffixes[queue].append(suffix)
@@ -134,7 +134,7 @@ class JobExporter:
 
     def rank_lists(self, queue: Queue) -> None:
         """Record the order of the jobs in a queue's lists."""
-        self.walk_lists(queue, partial(self.index.rank, queue))
+        self.walk_lists(queue, partial(self.index.record_ranks, queue))
 
     def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
         """Yield the jobs that exist, in the order of `ids`."""
@@ -146,14 +146,14 @@ class JobExporter:
     def write_queue(self, queue: Queue) -> None:
         """Write a queue's jobs, except for parents that wait for children."""
         self.rank_lists(queue)
-        for lists in self.index.batches(queue):
+        for lists in self.index.iter_batches(queue):
             for jobs in self._read(queue, [*lists]):
                 placed = []
                 for job in jobs:
                     if job.state or lists[job.id] or job.has_moved:
                         placed.append((job, lists[job.id]))
                     else:
-                        self.index.set_aside(job.id, _digest(job))
+                        self.index.add_unplaced(job.id, _digest(job))
                 self._write_or_postpone(queue, placed)
         self._write_unplaced(queue)
 
@@ -172,11 +172,11 @@ class JobExporter:
                 for jobs in self._read(queue, [*unplaced]):
                     placed = []
                     for job in jobs:
-                        digest, listed = unplaced[job.id]
-                        if job.state or listed or job.has_moved or digest != _digest(job):
-                            placed.append((job, listed))
+                        digest, list_state = unplaced[job.id]
+                        if job.state or list_state or job.has_moved or digest != _digest(job):
+                            placed.append((job, list_state))
                         elif checks_left:
-                            self.index.set_aside(job.id, digest)
+                            self.index.add_unplaced(job.id, digest)
                         else:
                             is_orphan = was_complete or "finishedOn" in job.fields
                             placed.append((job, ORPHANED if is_orphan else None))
@@ -197,29 +197,29 @@ class JobExporter:
         return is_complete and before == ask(self.link, paused)
 
     def _read(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
-        gone = set(ids)
+        missing = set(ids)
         for jobs in self.read_jobs(queue, ids):
-            gone.difference_update([job.id for job in jobs])
+            missing.difference_update([job.id for job in jobs])
             yield jobs
-        self.index.forget(queue, gone)
+        self.index.forget(queue, missing)
 
     def _write_or_postpone(self, queue: Queue, jobs: Sequence[tuple[ReadJob, str | None]]) -> None:
         ready = []
-        for job, listed in jobs:
-            listing = self._line_up(queue, job, Listing(listed))
-            if job.parts.get("dependencies") and listed != ORPHANED:
-                self.index.postpone(queue, job.id, *listing)
+        for job, list_state in jobs:
+            position = self._assign_list_position(queue, job, Listing(list_state))
+            if job.parts.get("dependencies") and list_state != ORPHANED:
+                self.index.postpone(queue, job.id, *position)
             else:
-                ready.append((job, listing))
+                ready.append((job, position))
         self._write(queue, ready)
 
-    def _line_up(self, queue: Queue, job: ReadJob, listing: Listing) -> Listing:
+    def _assign_list_position(self, queue: Queue, job: ReadJob, position: Listing) -> Listing:
         """Assign the next list position to a job that has none and is not in a sorted set."""
-        if job.state or listing.rank or listing.state == ORPHANED:
-            return listing
-        ahead, rank = self._last.get(queue, ("", 0))
-        self._last[queue] = (to_text(job.id), rank + 1)
-        return Listing(listing.state, ahead, rank + 1)
+        if job.state or position.rank or position.state == ORPHANED:
+            return position
+        previous_id, rank = self._last_positions.get(queue, ("", 0))
+        self._last_positions[queue] = (to_text(job.id), rank + 1)
+        return Listing(position.state, previous_id, rank + 1)
 
     def write_after_children(self, queue: Queue, ids: Sequence[bytes]) -> None:
         """Write the jobs that are not in the file yet, reading each parent after its children.
@@ -228,44 +228,48 @@ class JobExporter:
         restored flow cannot hang. Children that were added during the export are written too.
         """
         stack = [(queue, ids)]
-        gone: set[tuple[Queue, bytes]] = set()
+        missing: set[tuple[Queue, bytes]] = set()
         visits: Counter[tuple[Queue, bytes]] = Counter()
         while stack:
             queue, ids = stack.pop()
-            absent = {job for job in ids if not self.index.is_written(queue, job)}
+            unwritten_ids = {job for job in ids if not self.index.is_written(queue, job)}
             blocked: list[bytes] = []
-            needed: dict[Queue, dict[bytes, None]] = defaultdict(dict)
-            for jobs in self.read_jobs(queue, [job for job in dict.fromkeys(ids) if job in absent]):
+            pending_children: dict[Queue, dict[bytes, None]] = defaultdict(dict)
+            for jobs in self.read_jobs(
+                queue, [job for job in dict.fromkeys(ids) if job in unwritten_ids]
+            ):
                 ready = []
                 for job in jobs:
-                    absent.remove(job.id)
+                    unwritten_ids.remove(job.id)
                     visits[queue, job.id] += 1
                     children = [
-                        child for child in self._unwritten_children(job) if child not in gone
+                        child
+                        for child in self._iter_unwritten_children(job)
+                        if child not in missing
                     ]
                     if children and visits[queue, job.id] < MOST_VISITS:
                         blocked.append(job.id)
                         for child_queue, child in children:
-                            needed[child_queue][child] = None
+                            pending_children[child_queue][child] = None
                     else:
-                        listing = self.index.listing(queue, job.id)
+                        position = self.index.get_list_position(queue, job.id)
                         self.index.mark_written(queue, job.id)
-                        ready.append((job, self._line_up(queue, job, listing)))
+                        ready.append((job, self._assign_list_position(queue, job, position)))
                 self._write(queue, ready)
-            for name in absent:
+            for name in unwritten_ids:
                 self.index.mark_written(queue, name)
-                gone.add((queue, name))
-            self.index.forget(queue, absent)
+                missing.add((queue, name))
+            self.index.forget(queue, unwritten_ids)
             if blocked:
                 stack.append((queue, blocked))
-            for child_queue, names in needed.items():
+            for child_queue, names in pending_children.items():
                 child_ids = [*names]
                 stack += [
                     (child_queue, child_ids[start : start + BATCH])
                     for start in range(0, len(child_ids), BATCH)
                 ]
 
-    def _unwritten_children(self, job: ReadJob) -> Iterator[tuple[Queue, bytes]]:
+    def _iter_unwritten_children(self, job: ReadJob) -> Iterator[tuple[Queue, bytes]]:
         for key in job.parts.get("dependencies", ()):
             child = self._owners.locate(to_bytes(key))
             if child is None:
@@ -280,14 +284,14 @@ class JobExporter:
         """
         common = self.common_fields(queue) | {"major": self.majors[queue]}
         lines = []
-        for job, listing in jobs:
-            state = job.state or listing.state or "waiting"
+        for job, position in jobs:
+            state = job.state or position.state or "waiting"
             line = JobLine(
                 state=state, id=to_text(job.id), fields=job.fields, place=job.score,
                 **common, **job.parts,
             )  # fmt: skip
             if state in LISTS:
-                line.place, line.rank = listing.ahead, listing.rank
+                line.place, line.rank = position.ahead, position.rank
             lines.append(line)
         self.file.write(lines)
         for state, number in Counter([line.state for line in lines]).items():

@@ -71,22 +71,22 @@ def export(
     with ExportFile(path, Source(server, link.db)) as file, Masters(link) as masters:
         snapshots, coverage = discovery.find(masters, names)
         majors = {snapshot.queue: major_of(snapshot) for snapshot in snapshots}
-        tally = write_queues(
+        stats = write_queues(
             masters, majors, file, progress, Tally(unread=set() if skips_large else None)
         )
-        if tally.unread:
-            jobs = counted(len(tally.unread), "job")
+        if stats.unread:
+            jobs = counted(len(stats.unread), "job")
             gap = (
                 f"could not read {jobs}: too large for the server's free memory or reply size limit"
             )
             coverage = replace(coverage, failures=(*coverage.failures, gap))
         size = file.finish(coverage.gaps)
-    return Exported([snapshot.queue for snapshot in snapshots], tally, coverage, size)
+    return Exported([snapshot.queue for snapshot in snapshots], stats, coverage, size)
 
 
 def major_of(found: QueueSnapshot) -> int:
     """Return the major version to record in the export for a queue."""
-    return BULL if found.is_of_bull else found.major
+    return BULL if found.is_bull else found.major
 
 
 def write_queues(
@@ -101,7 +101,7 @@ def write_queues(
     See `export` for `progress` and the errors raised.
     """
     tally = tally or Tally()
-    for master, db, group in masters.by_location(majors):
+    for master, db, group in masters.group_by_location(majors):
         with keyspace.selected(master, db), spill(export_index.SCHEMA) as database:
             index = export_index.Index(database, group)
             exporter = JobExporter(
@@ -119,7 +119,7 @@ def write_jobs(exporter: JobExporter) -> None:
     for queue in exporter.majors:
         exporter.write_queue(queue)
     for queue in exporter.majors:
-        for parents in exporter.index.parents(queue):
+        for parents in exporter.index.iter_postponed_parents(queue):
             exporter.write_after_children(queue, parents)
 
 
@@ -134,7 +134,7 @@ def write_references(
         exporter.index.add_names(queue, Role.SCHEDULER.value, members)
     writers = {Role.SCHEDULER: _write_schedulers, Role.DEDUPLICATION: _write_deduplication}
     for role, write in writers.items():
-        for names in exporter.index.names(queue, role.value):
+        for names in exporter.index.iter_name_batches(queue, role.value):
             if remaining := unwritten(queue, role, names):
                 write(exporter, queue, remaining)
     _write_metrics(exporter, queue)
@@ -174,7 +174,9 @@ def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes
 
 def _write_deduplication(exporter: JobExporter, queue: Queue, suffixes: Sequence[bytes]) -> None:
     """Write deduplication keys as lines of their own, since those with a TTL outlive their jobs."""
-    commands = [(verb, queue.key(suffix)) for suffix in suffixes for verb in ("PTTL", "GET")]
+    commands = [
+        (command_name, queue.key(suffix)) for suffix in suffixes for command_name in ("PTTL", "GET")
+    ]
     replies, common = iter(ask(exporter.link, commands)), exporter.common_fields(queue)
     exporter.file.write([
         KeyLine(kind="key", key=to_text(key), values=[to_text(job)], expires=expiry(ttl), **common)
@@ -197,7 +199,7 @@ def _write_metrics(exporter: JobExporter, queue: Queue) -> None:
 def _write_settings(exporter: JobExporter, queue: Queue, major: int) -> None:
     reads = (("HGETALL", "meta"), ("GET", "meta-paused"), ("GET", "id"))
     meta, is_bull_paused, counter = ask(
-        exporter.link, [(verb, queue.key(key)) for verb, key in reads]
+        exporter.link, [(command_name, queue.key(key)) for command_name, key in reads]
     )
     settings = to_fields(meta)
     line = QueueLine(

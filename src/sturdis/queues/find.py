@@ -54,17 +54,19 @@ class Search(Struct, frozen=True):
     """Inclusive bounds on the time of the job's last failed attempt, in Unix seconds."""
 
     @property
-    def _has_period(self) -> bool:
+    def _has_time_range(self) -> bool:
         return self.failed_after is not None or self.failed_before is not None
 
     @property
-    def is_narrow(self) -> bool:
+    def has_filters(self) -> bool:
         """Whether there is any filter besides the states."""
         filters = (self.where, self.reason, self.name, self.data, self.contains, self.ids)
-        return any(filters) or bool(self.signature) or self.since is not None or self._has_period
+        return (
+            any(filters) or bool(self.signature) or self.since is not None or self._has_time_range
+        )
 
     @property
-    def parts(self) -> Sequence[str]:
+    def states_to_read(self) -> Sequence[str]:
         """The states to read. `waiting` implies `paused`, the list that BullMQ 5 and older use."""
         is_missing = "waiting" in self.states and "paused" not in self.states
         return (*self.states, "paused") if is_missing else self.states
@@ -72,12 +74,12 @@ class Search(Struct, frozen=True):
     @property
     def fields(self) -> tuple[bytes, ...]:
         """Fields of a job that the search needs."""
-        needed = {b"data"} if self.data or self.contains else set()
-        if self._has_period:
-            needed.add(b"processedOn")
-        return (*ALWAYS, *needed.union(self.where.fields if self.where else ()) - {*ALWAYS})
+        extra_fields = {b"data"} if self.data or self.contains else set()
+        if self._has_time_range:
+            extra_fields.add(b"processedOn")
+        return (*ALWAYS, *extra_fields.union(self.where.fields if self.where else ()) - {*ALWAYS})
 
-    def holds(self, job: Job, state: str, now_ms: int) -> bool:
+    def matches(self, job: Job, state: str, now_ms: int) -> bool:
         """Return whether a job matches; False if the filters cannot be evaluated on it."""
         try:
             return self.evaluate(job, state, now_ms)
@@ -91,7 +93,7 @@ class Search(Struct, frozen=True):
             UnevaluableError: A filter cannot be evaluated on this job.
         """
         get = job.fields.get
-        if (self.reason or self.signature) and not self._has_error(job):
+        if (self.reason or self.signature) and not self._matches_error(job):
             return False
         if self.name and get(b"name", b"") != self.name.encode(errors="surrogateescape"):
             return False
@@ -99,18 +101,18 @@ class Search(Struct, frozen=True):
             time_ms = get(b"finishedOn") or get(b"timestamp") or b""
             if not time_ms.isdigit() or now_ms - int(time_ms) > 1000 * self.since:
                 return False
-        if self._has_period and not self._failed_in_period(job, state):
+        if self._has_time_range and not self._has_failed_in_time_range(job, state):
             return False
-        stored = get(b"data") or b"{}"
+        raw_data = get(b"data") or b"{}"
         if self.data:
-            decoded = data_filter.loads("data", stored)
-            if not all(condition.holds(decoded) for condition in self.data):
+            decoded = data_filter.loads("data", raw_data)
+            if not all(condition.matches(decoded) for condition in self.data):
                 return False
-        if not all(data_filter.contains(stored, text) for text in self.contains):
+        if not all(data_filter.contains(raw_data, text) for text in self.contains):
             return False
         return self.where is None or (self.where.evaluate or self.where)(job, state)
 
-    def _failed_in_period(self, job: Job, state: str) -> bool:
+    def _has_failed_in_time_range(self, job: Job, state: str) -> bool:
         if state == "failed":
             time_ms = job.fields.get(b"finishedOn", b"")
         elif state not in ("active", "completed") and error_of(job):
@@ -124,7 +126,7 @@ class Search(Struct, frozen=True):
             return False
         return self.failed_before is None or int(time_ms) <= 1000 * self.failed_before
 
-    def _has_error(self, job: Job) -> bool:
+    def _matches_error(self, job: Job) -> bool:
         reason = job.fields.get(b"failedReason", b"").decode(errors="replace")
         if self.reason.casefold() not in reason.casefold():
             return False
@@ -190,21 +192,22 @@ def find_everywhere(
     Ids are not unique across queues, so `unevaluated` names jobs by their keys.
     """
     matches: list[tuple[Queue, Found]] = []
-    total = before = 0
+    total = previous_total = 0
 
-    def count(in_queue: int) -> None:
+    def report_progress(in_queue: int) -> None:
         nonlocal total
-        total = before + in_queue
+        total = previous_total + in_queue
         searched(total)
 
     for queue in names:
         if len(matches) >= most:
             break
-        before, queue_unevaluated = total, Unevaluated()
-        with keyspace.selected(link := masters.link_of(queue), queue.db):
+        previous_total, queue_unevaluated = total, Unevaluated()
+        with keyspace.selected(link := masters.get_connection(queue), queue.db):
             batch = [
                 *islice(
-                    _matching(link, queue, search, count, queue_unevaluated), most - len(matches)
+                    _matching(link, queue, search, report_progress, queue_unevaluated),
+                    most - len(matches),
                 )
             ]
             matches += ((queue, match) for match in complete(link, queue, batch, queue_unevaluated))
@@ -219,36 +222,36 @@ def _matching(
     link: Link,
     queue: Queue,
     search: Search,
-    searched: Callable[[int], None],
+    on_progress: Callable[[int], None],
     unevaluated: Unevaluated | None,
 ) -> Iterator[Found]:
     now_ms, total, yielded = time.time_ns() // 1_000_000, 0, set()
     read = partial(reader.read_fields, link, queue, names=search.fields)
     unevaluated = unevaluated or Unevaluated()
-    for state in search.parts:
-        for places in _candidates(link, queue, state, search.ids):
-            total += len(places)
-            searched(total)
+    for state in search.states_to_read:
+        for positions in _candidates(link, queue, state, search.ids):
+            total += len(positions)
+            on_progress(total)
             for job in chain.from_iterable(
-                reader.skipping_large(read, [*places], unevaluated.skip)
+                reader.skipping_large(read, [*positions], unevaluated.skip)
             ):
                 if job.id in yielded or not job.is_genuine:
                     continue
                 try:
                     if search.evaluate(
-                        _with_failure_time(job, state, places[job.id]), state, now_ms
+                        _with_failure_time(job, state, positions[job.id]), state, now_ms
                     ):
                         yielded.add(job.id)
-                        yield Found(state, replace(job, place=places[job.id]))
+                        yield Found(state, replace(job, place=positions[job.id]))
                 except UnevaluableError as error:
                     unevaluated.reasons[job.id] = str(error)
 
 
-def _with_failure_time(job: Job, state: str, place: bytes) -> Job:
+def _with_failure_time(job: Job, state: str, position: bytes) -> Job:
     """Fill in a failed job's missing `finishedOn` from its score in the sorted set."""
     if state != "failed" or job.fields.get(b"finishedOn"):
         return job
-    return replace(job, fields={**job.fields, b"finishedOn": lists.finished_on(place)})
+    return replace(job, fields={**job.fields, b"finishedOn": lists.finished_on(position)})
 
 
 def _candidates(
@@ -289,14 +292,14 @@ class Selection(Struct, frozen=True):
 
 def select(found: Iterable[Found]) -> Selection:
     """Return the ids of the jobs that were found, and why they failed."""
-    places: dict[str, dict[bytes, bytes]] = {}
+    positions: dict[str, dict[bytes, bytes]] = {}
     reasons: Counter[str] = Counter()
     examples: dict[str, str] = {}
     for match in found:
-        places.setdefault(match.state, {})[match.job.id] = match.job.place
+        positions.setdefault(match.state, {})[match.job.id] = match.job.place
         if error := error_of(match.job):
             reasons[examples.setdefault(signature(error), headline(error))] += 1
-    return Selection(places, reasons)
+    return Selection(positions, reasons)
 
 
 def depend_on_release(link: Link, queue: Queue, selected: Selection) -> bool:
@@ -307,7 +310,7 @@ def depend_on_release(link: Link, queue: Queue, selected: Selection) -> bool:
     """
     if discovery.existing(link, queue).is_paused:
         return True
-    ids = [job for places in selected.places.values() for job in places]
+    ids = [job for positions in selected.places.values() for job in positions]
     batches = reader.read_fields(link, queue, ids, (b"priority", b"parentKey"))
     return any(
         job.fields.get(b"parentKey") or job.fields.get(b"priority", b"0") != b"0"
@@ -319,8 +322,8 @@ def changeable(
     link: Link, queue: Queue, action: Action, found: Iterable[Found], stayed: dict[bytes, str]
 ) -> Iterator[Found]:
     """Yield the jobs that an action can change; record the others in `stayed`, with the reason."""
-    for state, of_state in groupby(found, key=lambda match: match.state):
-        while batch := [*islice(of_state, changes.AT_ONCE)]:
+    for state, state_matches in groupby(found, key=lambda match: match.state):
+        while batch := [*islice(state_matches, changes.AT_ONCE)]:
             # Only a flow's child or a scheduler's job can be blocked, and most jobs are neither.
             ids = [
                 match.job.id

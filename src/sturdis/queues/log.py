@@ -48,8 +48,8 @@ def write(task: str, target: str, **details: object) -> None:
     entry = {"at": now(), "by": who(), "task": task, "target": target, **details}
     line = encode(entry | {"format": formats.FIRST})
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | system.NO_FOLLOW, 0o600)
-    with os.fdopen(descriptor, "ab") as opened:
-        opened.write(line)
+    with os.fdopen(descriptor, "ab") as stream:
+        stream.write(line)
 
 
 @contextmanager

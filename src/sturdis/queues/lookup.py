@@ -33,12 +33,12 @@ def places_of(link: Link, queue: Queue, state: str, ids: Collection[bytes]) -> d
         scores = ask(link, (("ZSCORE", queue.key(kind.part), job) for job in ids))
         pairs = zip(ids, scores, strict=True)
         return {job: score for job, score in pairs if isinstance(score, bytes)}
-    wanted, located = set(ids), dict[bytes, bytes]()
-    for places in lists.places(link, queue, state, AT_ONCE) if ids else ():
-        located |= {job: place for job, place in places.items() if job in wanted}
-        if len(located) == len(wanted):
+    requested_ids, locations = set(ids), dict[bytes, bytes]()
+    for positions in lists.places(link, queue, state, AT_ONCE) if ids else ():
+        locations |= {job: position for job, position in positions.items() if job in requested_ids}
+        if len(locations) == len(requested_ids):
             break
-    return located
+    return locations
 
 
 def states_of(link: Link, queue: Queue, ids: Collection[bytes]) -> dict[bytes, tuple[str, bytes]]:
@@ -46,11 +46,11 @@ def states_of(link: Link, queue: Queue, ids: Collection[bytes]) -> dict[bytes, t
 
     Raises the same errors as `places_of`.
     """
-    located: dict[bytes, tuple[str, bytes]] = {}
+    locations: dict[bytes, tuple[str, bytes]] = {}
     for state in sorted(STATES, key=lambda state: state.count == "LLEN") * ATTEMPTS:
-        places = places_of(link, queue, state.name, [job for job in ids if job not in located])
-        located |= {job: (state.name, place) for job, place in places.items()}
-    return located
+        positions = places_of(link, queue, state.name, [job for job in ids if job not in locations])
+        locations |= {job: (state.name, position) for job, position in positions.items()}
+    return locations
 
 
 def existing_ids(link: Link, queue: Queue, ids: Sequence[bytes]) -> set[bytes]:
@@ -110,10 +110,10 @@ def look(link: Link, queue: Queue, job: bytes) -> JobDetail:
     """
     discovery.existing(link, queue)
     if existing_ids(link, queue, [job]):
-        state, place = states_of(link, queue, [job]).get(job, (None, b""))
-        for jobs in reader.read(link, queue, {job: place}):
+        state, position = states_of(link, queue, [job]).get(job, (None, b""))
+        for jobs in reader.read(link, queue, {job: position}):
             if jobs:
-                return JobDetail(queue, state, replace(jobs[0], place=place))
+                return JobDetail(queue, state, replace(jobs[0], place=position))
     raise UsageError(
         "usage",
         f"job {printable(text(job))} not found in {queue}",

@@ -33,7 +33,7 @@ class MemoryUse(Struct, frozen=True):
     """maxmemory in bytes, or 0 if there is no limit."""
 
     @property
-    def is_low(self) -> bool:
+    def is_below_target(self) -> bool:
         """Whether usage is at most `ENOUGH_PERCENT` of maxmemory, or there is no limit."""
         return 100 * self.used <= ENOUGH_PERCENT * self.limit or not self.limit
 
@@ -59,12 +59,12 @@ def total_use(masters: Masters) -> MemoryUse:
 
     The total has no limit if any master has no limit.
     """
-    uses = []
+    usages = []
     for name in tuple(masters.links):
-        with masters.using(name) as link:
-            uses.append(memory_use(link))
-    limits = [use.limit for use in uses]
-    return MemoryUse(sum(use.used for use in uses), sum(limits) if all(limits) else 0)
+        with masters.use_master(name) as link:
+            usages.append(memory_use(link))
+    limits = [usage.limit for usage in usages]
+    return MemoryUse(sum(usage.used for usage in usages), sum(limits) if all(limits) else 0)
 
 
 SAMPLE = 200
@@ -156,7 +156,7 @@ def _events(link: Link, snapshots: Sequence[QueueSnapshot]) -> Iterator[MemorySh
 
 def _outside_queues(link: Link, database: FoundQueues, *, by_prefix: bool) -> Iterator[MemoryShare]:
     """Estimate the memory of keys that belong to no known queue."""
-    names = database.outside()
+    names = database.get_non_queue_keys()
     if not names:
         return
     sample = random.sample(names, min(SAMPLE, len(names)))

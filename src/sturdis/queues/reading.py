@@ -58,74 +58,74 @@ def look_on(masters: Masters, names: Names) -> Sight:
     now_ms = clock.now_ms()
     by_queue: dict[Queue, QueueFigures] = {}
     pauses: dict[Queue, str] = {}
-    started: dict[Queue, int] = {}
+    start_times: dict[Queue, int] = {}
     unreadable = 0
     for db, in_db in names.by_db:
-        for name, link, on_master in masters.with_queues(in_db):
-            with masters.using(name), keyspace.selected(link, db):
-                for result in _figures(link, on_master, now_ms, is_cluster=masters.is_cluster):
+        for name, conn, on_master in masters.iter_queue_owners(in_db):
+            with masters.use_master(name), keyspace.selected(conn, db):
+                for result in _figures(conn, on_master, now_ms, is_cluster=masters.is_cluster):
                     if isinstance(result, Queue):
                         unreadable += 1
                     else:
                         by_queue[result.queue] = result
-                read = [queue for queue in on_master if queue in by_queue]
-                paused = [queue for queue in read if by_queue[queue].is_paused]
-                pauses |= _pauses(link, paused)
-                busy = [queue for queue in read if by_queue[queue].counts.get("active")]
-                started |= _oldest_starts(link, busy)
-    connected = search.workers(masters)
+                readable_queues = [queue for queue in on_master if queue in by_queue]
+                paused = [queue for queue in readable_queues if by_queue[queue].is_paused]
+                pauses |= _pauses(conn, paused)
+                busy = [queue for queue in readable_queues if by_queue[queue].counts.get("active")]
+                start_times |= _oldest_starts(conn, busy)
+    connections = search.workers(masters)
     workers = (
-        None if connected is None else Counter((worker.name, worker.db) for worker in connected)
+        None if connections is None else Counter((worker.name, worker.db) for worker in connections)
     )
     coverage = search.updated(names.coverage, masters, unread=unreadable)
-    at = time.monotonic()
+    read_at = time.monotonic()
     db = masters.entry.db
-    return Sight(at, now_ms, by_queue, workers, db, pauses, unreadable, coverage, started)
+    return Sight(read_at, now_ms, by_queue, workers, db, pauses, unreadable, coverage, start_times)
 
 
-def _oldest_starts(link: Link, busy: Sequence[Queue]) -> dict[Queue, int]:
-    tails = ask(link, (("LINDEX", queue.key("active"), -1) for queue in busy))
+def _oldest_starts(conn: Link, busy: Sequence[Queue]) -> dict[Queue, int]:
+    tails = ask(conn, (("LINDEX", queue.key("active"), -1) for queue in busy))
     oldest = {queue: job for queue, job in zip(busy, tails, strict=True) if isinstance(job, bytes)}
-    starts = ask(link, (("HGET", queue.key(job), "processedOn") for queue, job in oldest.items()))
+    starts = ask(conn, (("HGET", queue.key(job), "processedOn") for queue, job in oldest.items()))
     return {queue: count(ms) for queue, ms in zip(oldest, starts, strict=True) if count(ms)}
 
 
-def _pauses(link: Link, paused: Sequence[Queue]) -> dict[Queue, str]:
-    notes = ask(link, (("HGET", queue.key("meta"), PAUSE_FIELD) for queue in paused))
+def _pauses(conn: Link, paused: Sequence[Queue]) -> dict[Queue, str]:
+    notes = ask(conn, (("HGET", queue.key("meta"), PAUSE_FIELD) for queue in paused))
     pairs = zip(paused, notes, strict=True)
     return {
         queue: description
         for queue, note in pairs
-        if (description := paused_by(note)) and not queues.has_pause_ended(link, queue, note)
+        if (description := paused_by(note)) and not queues.has_pause_ended(conn, queue, note)
     }
 
 
 def _figures(
-    link: Link, names: Sequence[Queue], now_ms: int, *, is_cluster: bool
+    conn: Link, names: Sequence[Queue], now_ms: int, *, is_cluster: bool
 ) -> Iterable[QueueFigures | Queue]:
     try:
-        results = list(figures.look_at_all(link, names, now_ms))
+        results = list(figures.look_at_all(conn, names, now_ms))
     except RefusedError:  # scripts are not allowed, but plain commands provide most of the stats
-        return _read_without_script(link, names)
+        return _read_without_script(conn, names)
     if not is_cluster:
         return results
     # Unlike plain commands, a script cannot be redirected to another master.
     unread = [result for result in results if isinstance(result, Queue)]
     return [
         *(result for result in results if not isinstance(result, Queue)),
-        *_read_without_script(link, unread),
+        *_read_without_script(conn, unread),
     ]
 
 
-def _read_without_script(link: Link, names: Sequence[Queue]) -> Iterator[QueueFigures | Queue]:
+def _read_without_script(conn: Link, names: Sequence[Queue]) -> Iterator[QueueFigures | Queue]:
     try:
-        yield from map(_without_history, queues.look(link, names))
+        yield from map(_without_history, queues.look(conn, names))
     except RefusedError as error:
-        if not ErrorReply(str(error)).withheld:
+        if not ErrorReply(str(error)).is_command_unavailable:
             raise
         for name in names:  # the user may still read the others
             try:
-                yield from map(_without_history, queues.look(link, [name]))
+                yield from map(_without_history, queues.look(conn, [name]))
             except RefusedError:
                 yield name
 

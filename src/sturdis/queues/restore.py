@@ -64,23 +64,23 @@ def write_new_ids(server: str, renamed: Sequence[Conflict], file: Path | None = 
         name = f"new-ids-{clock.now_ms()}-{secrets.token_hex(2)}.jsonl"
         file = log.path().with_name(name)
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with file.open("ab") as opened:
+    with file.open("ab") as stream:
         for job in renamed:
             queue = {"prefix": job.queue.prefix, "queue": job.queue.name, "db": job.queue.db or 0}
             ids = {"id": job.id, "new_id": job.new_id}
-            opened.write(encode({"format": formats.FIRST, "target": server, **queue, **ids}))
+            stream.write(encode({"format": formats.FIRST, "target": server, **queue, **ids}))
     return file
 
 
 def _fixes(path: Path, saved: Saved) -> Iterator[FixLine]:
     """Yield the fixes that `queues repair` applied, newest first."""
-    made = (
+    applied_offsets = (
         offset
         for offset, line in restore_file.lines(path)
         if isinstance(line, FixLine) and (queue_of(line), line.action, line.id) not in saved.unmade
     )
     with restore_file.opened(path) as file:
-        for offset in reversed(array("q", made)):
+        for offset in reversed(array("q", applied_offsets)):
             yield restore_file.line_at(file, offset, path, FixLine)
 
 

@@ -90,7 +90,7 @@ def watch_server(
     while True:
         try:
             with server.link(address) as link, scripts.allowed(link, REFUSAL):
-                yield from watcher.tables(link)
+                yield from watcher.iter_tables(link)
         except TargetError as error:
             if not (watcher.has_shown and failover.can_fail_over(server)):
                 raise
@@ -109,30 +109,30 @@ class _Watcher:
     before: Sight | None = None
     has_shown: bool = False
 
-    def tables(self, link: Link) -> Iterator[Table]:
+    def iter_tables(self, link: Link) -> Iterator[Table]:
         """Search once, and yield tables until it is time to connect and search again."""
         with Masters(link) as masters:
-            began = time.monotonic()
+            started_at = time.monotonic()
             names = reading.find_on(masters, self.search_seconds, progress=self.progress)
-            search_at = began + max(SEARCH_EVERY, SHARE * (time.monotonic() - began))
+            next_search_at = started_at + max(SEARCH_EVERY, SHARE * (time.monotonic() - started_at))
             while True:
-                cpu_start, before = time.process_time(), self.before
+                cpu_start, previous = time.process_time(), self.before
                 snapshot = self.before = reading.look_on(masters, names)
-                if before is not None:
+                if previous is not None:
                     self.has_shown = True
-                    yield _table(snapshot, before, str(link.address))
-                min_sleep = SHARE * (time.process_time() - cpu_start) if before else 0.0
+                    yield _table(snapshot, previous, str(link.address))
+                min_sleep = SHARE * (time.process_time() - cpu_start) if previous else 0.0
                 clock.sleep(max(self.every, min_sleep))
                 if masters.failures:  # its replica may have taken over
-                    search_at = min(search_at, began + RETRY_SECONDS)
-                if before is not None and time.monotonic() >= search_at:
+                    next_search_at = min(next_search_at, started_at + RETRY_SECONDS)
+                if previous is not None and time.monotonic() >= next_search_at:
                     return
 
 
-def _table(snapshot: Sight, before: Sight, server: str) -> Table:
+def _table(snapshot: Sight, previous: Sight, server: str) -> Table:
     return Table(
-        tuple(table.rows(snapshot, before)),
-        seconds=snapshot.at - before.at,
+        tuple(table.rows(snapshot, previous)),
+        seconds=snapshot.at - previous.at,
         unreadable=snapshot.unreadable,
         total=snapshot.coverage.keys,
         searched=snapshot.coverage.keys_searched,

@@ -83,11 +83,11 @@ def rows(sight: Sight, before: Sight | None = None) -> list[Row]:
         sight: The queues.
         before: An earlier reading, from which the rates are computed.
     """
-    earlier = {} if before is None else before.figures
+    previous_stats = {} if before is None else before.figures
     seconds = 0.0 if before is None else sight.at - before.at
     unsorted = [
-        _row(sight, figures, earlier.get(figures.queue), seconds)
-        for figures in sight.figures.values()
+        _row(sight, stats, previous_stats.get(stats.queue), seconds)
+        for stats in sight.figures.values()
     ]
     return sorted(unsorted, key=_rank)
 
@@ -98,48 +98,51 @@ def _rank(row: Row) -> tuple[int, int, int, int, str, str]:
     return urgency, -affected_jobs, -row.active, -row.failed, row.queue.prefix, row.queue.name
 
 
-def _row(sight: Sight, figures: QueueFigures, earlier: QueueFigures | None, seconds: float) -> Row:
-    counts = figures.counts
+def _row(
+    snapshot: Sight, stats: QueueFigures, previous_stats: QueueFigures | None, seconds: float
+) -> Row:
+    counts = stats.counts
     added = finished = None
-    if earlier is not None and seconds > 0:
-        new_jobs = max(0, figures.counter - earlier.counter)
-        ended = new_jobs - unfinished(counts) + unfinished(earlier.counts)
-        added, finished = new_jobs / seconds, max(0, ended) / seconds
+    if previous_stats is not None and seconds > 0:
+        new_jobs = max(0, stats.counter - previous_stats.counter)
+        finished_count = new_jobs - unfinished(counts) + unfinished(previous_stats.counts)
+        added, finished = new_jobs / seconds, max(0, finished_count) / seconds
     return Row(
-        figures.queue,
-        waiting=_waiting(figures),
+        stats.queue,
+        waiting=_waiting(stats),
         active=counts.get("active", 0),
-        delayed=max(0, counts.get("delayed", 0) - figures.due),
+        delayed=max(0, counts.get("delayed", 0) - stats.due),
         failed=counts.get("failed", 0),
-        failed_lately=figures.failed,
-        oldest=max(0, sight.now_ms - figures.added_ms) / 1000 if figures.added_ms else 0.0,
+        failed_lately=stats.failed,
+        oldest=max(0, snapshot.now_ms - stats.added_ms) / 1000 if stats.added_ms else 0.0,
         added=added,
         finished=finished,
-        workers=_workers(sight, figures.queue),
-        is_paused=figures.is_paused,
-        pause=sight.pauses.get(figures.queue, ""),
-        running=max(0, sight.now_ms - sight.started_ms.get(figures.queue, sight.now_ms)) / 1000,
+        workers=_workers(snapshot, stats.queue),
+        is_paused=stats.is_paused,
+        pause=snapshot.pauses.get(stats.queue, ""),
+        running=max(0, snapshot.now_ms - snapshot.started_ms.get(stats.queue, snapshot.now_ms))
+        / 1000,
         parents=counts.get("waiting-children", 0),
     )
 
 
-def _waiting(figures: QueueFigures) -> int:
+def _waiting(stats: QueueFigures) -> int:
     return (
-        sum(figures.counts.get(state, 0) for state in ("waiting", "paused", "prioritized"))
-        + figures.due
+        sum(stats.counts.get(state, 0) for state in ("waiting", "paused", "prioritized"))
+        + stats.due
     )
 
 
-def _workers(sight: Sight, queue: Queue) -> int | None:
+def _workers(snapshot: Sight, queue: Queue) -> int | None:
     """Return the number of connected workers.
 
     Return None if connections cannot be listed, or if only unnamed workers were found.
     """
-    if sight.workers is None:
+    if snapshot.workers is None:
         return None
-    db = sight.db if queue.db is None else queue.db
-    named = sum(sight.workers.get((name, db), 0) for name in queue.worker_names)
-    return named or (None if sight.workers.get(("", db)) else 0)
+    db = snapshot.db if queue.db is None else queue.db
+    named_count = sum(snapshot.workers.get((name, db), 0) for name in queue.worker_names)
+    return named_count or (None if snapshot.workers.get(("", db)) else 0)
 
 
 def abbreviated(names: Sequence[str], most: int) -> list[str]:

@@ -64,9 +64,10 @@ class Export(contextlib.AbstractContextManager["Export"]):
         Raises:
             OutputError: `output.file`.
         """
-        shared = {"release" if self._is_undoable else "major": release, "file": self.name}
+        common_fields = {"release" if self._is_undoable else "major": release, "file": self.name}
         self._write(
-            values(queue, state, job) | {"place": to_text(job.place)} | shared for job in jobs
+            values(queue, state, job) | {"place": to_text(job.place)} | common_fields
+            for job in jobs
         )
 
     def save_fixes(self, queue: Queue, fixes: Iterable[dict[str, object]], release: int) -> None:
@@ -75,10 +76,10 @@ class Export(contextlib.AbstractContextManager["Export"]):
         Raises:
             OutputError: `output.file`.
         """
-        shared = {"format": WHOLE_FORMAT, "kind": FIX, "major": release, "file": self.name}
-        self._write(shared | _queue_fields(queue) | fix for fix in fixes)
+        common_fields = {"format": WHOLE_FORMAT, "kind": FIX, "major": release, "file": self.name}
+        self._write(common_fields | _queue_fields(queue) | fix for fix in fixes)
 
-    def keep(self, queue: Queue, state: str, ids: Collection[bytes]) -> None:
+    def mark_unchanged(self, queue: Queue, state: str, ids: Collection[bytes]) -> None:
         """Record which saved jobs were left unchanged, so that a restore skips them.
 
         Raises:

@@ -51,8 +51,10 @@ class Condition(Struct, frozen=True):
     @property
     def fields(self) -> frozenset[bytes]:
         """The fields of the job's hash that the expression needs."""
-        stored = {name.encode() for name in self.names if name not in {"id", "state", "attempts"}}
-        return frozenset(stored.union(ATTEMPTS if "attempts" in self.names else ()))
+        field_names = {
+            name.encode() for name in self.names if name not in {"id", "state", "attempts"}
+        }
+        return frozenset(field_names.union(ATTEMPTS if "attempts" in self.names else ()))
 
     def __call__(self, job: Job, state: str) -> bool:
         """Return whether the job matches."""
@@ -86,12 +88,12 @@ def condition(expression: str) -> Condition:
     names = tuple(name for name in kinds if re.search(rf"(?<!\w){name}\b", expression))
     evaluator = _Evaluator(environment, expression, names)
 
-    def holds(job: Job, state: str) -> bool:
+    def matches(job: Job, state: str) -> bool:
         with suppress(UnevaluableError):
             return evaluator.evaluate(job, state)
         return False
 
-    return Condition(holds, names, evaluator.evaluate)
+    return Condition(matches, names, evaluator.evaluate)
 
 
 class _Evaluator:
@@ -100,14 +102,16 @@ class _Evaluator:
     def __init__(self, environment: "cel.Env", expression: str, names: tuple[str, ...]) -> None:
         self._environment, self._expression, self._names = environment, expression, names
         self._literals = Substitution(DISTINCT)
-        substituted = self._literals.in_expression(expression)
+        substituted = self._literals.replace_in_expression(expression)
         self._program = self._compile(substituted)
         # Placeholders can affect comparisons and regular expressions. Such a result is trusted only
         # if a second set of placeholders gives the same one.
-        self._control = None
+        self._cross_check_program = None
         if re.search(r"[<>]|matches|bytes", expression):
-            self._control = self._compile(Substitution(NEAREST).in_expression(expression))
-        self._has_code_in_pattern = "matches" in expression and bool(_CODE.search(substituted))
+            self._cross_check_program = self._compile(
+                Substitution(NEAREST).replace_in_expression(expression)
+            )
+        self._has_code_point_escape = "matches" in expression and bool(_CODE.search(substituted))
 
     def _compile(self, expression: str) -> "cel.Expression":
         try:
@@ -119,34 +123,36 @@ class _Evaluator:
                 raise _invalid(self._expression, str(error)) from error
 
     def evaluate(self, job: Job, state: str) -> bool:
-        values, unreadable = self._read(job, state)
-        distinct = Substitution(DISTINCT)
-        substituted = {name: distinct.in_value(value) for name, value in values.items()}
-        result = self._run(self._program, substituted, unreadable)
-        if not (distinct.has_replaced or self._literals.has_replaced):
+        values, read_error = self._read_variables(job, state)
+        replacer = Substitution(DISTINCT)
+        substituted = {name: replacer.replace_in_value(value) for name, value in values.items()}
+        result = self._run(self._program, substituted, read_error)
+        if not (replacer.has_replaced or self._literals.has_replaced):
             return result
-        is_ambiguous = distinct.has_met_stand_in or self._literals.has_met_stand_in
-        if is_ambiguous or self._has_code_in_pattern:
+        is_ambiguous = replacer.has_met_stand_in or self._literals.has_met_stand_in
+        if is_ambiguous or self._has_code_point_escape:
             raise UnevaluableError(_UNCERTAIN)
-        if self._control is not None:
-            nearest = Substitution(NEAREST)
-            substituted = {name: nearest.in_value(value) for name, value in values.items()}
-            if self._run(self._control, substituted, unreadable) != result:
+        if self._cross_check_program is not None:
+            cross_check_replacer = Substitution(NEAREST)
+            substituted = {
+                name: cross_check_replacer.replace_in_value(value) for name, value in values.items()
+            }
+            if self._run(self._cross_check_program, substituted, read_error) != result:
                 raise UnevaluableError(_UNCERTAIN)
         return result
 
-    def _read(self, job: Job, state: str) -> tuple[dict[str, object], str]:
+    def _read_variables(self, job: Job, state: str) -> tuple[dict[str, object], str]:
         """Return the readable variables, and the error of an unreadable one (empty if none)."""
-        values, unreadable = {}, ""
+        values, read_error = {}, ""
         for name in self._names:
             try:
                 values[name] = cel_values.value_of(job, state, name)
             except UnevaluableError as error:
-                unreadable = str(error)
-        return values, unreadable
+                read_error = str(error)
+        return values, read_error
 
     def _run(
-        self, program: "cel.Expression", values: Mapping[str, object], unreadable: str
+        self, program: "cel.Expression", values: Mapping[str, object], read_error: str
     ) -> bool:
         try:
             result = program.eval(data=values)
@@ -162,9 +168,9 @@ class _Evaluator:
         why = str(value)
         if "regular expression" in why:
             raise _invalid(self._expression, why)
-        if not unreadable and any(sign in why for sign in ABSENT):
+        if not read_error and any(marker in why for marker in ABSENT):
             return False
-        raise UnevaluableError(unreadable or why.partition(": ")[2] or why)
+        raise UnevaluableError(read_error or why.partition(": ")[2] or why)
 
 
 _CODE = re.compile(r"\\(?:x|0|[pP]\{?\^?C)")
@@ -187,12 +193,12 @@ def in_cel(expression: str) -> str:
     String literals are left unchanged.
     """
 
-    def translated(match: re.Match[str]) -> str:
+    def translate(match: re.Match[str]) -> str:
         if match["word"]:
             return _OPERATORS[match["word"]]
         return f"{match['value']}.contains({match['part']})" if match["value"] else match[0]
 
-    return _OPERATOR_ALIAS.sub(translated, expression)
+    return _OPERATOR_ALIAS.sub(translate, expression)
 
 
 EXAMPLE = 'data.customer == "42" && failedReason.contains("timeout")'

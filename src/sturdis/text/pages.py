@@ -45,8 +45,8 @@ def document(title: str, style: str, body: Iterable[str], head: str = "") -> str
 
 def text(value: str) -> str:
     """Escape text for HTML and XML, including control characters."""
-    shown = visible(value).replace("\ufffe", "\ufffd").replace("\uffff", "\ufffd")
-    return escape(shown.encode(errors="backslashreplace").decode())
+    sanitized = visible(value).replace("\ufffe", "\ufffd").replace("\uffff", "\ufffd")
+    return escape(sanitized.encode(errors="backslashreplace").decode())
 
 
 def facts(rows: Iterable[tuple[str, str]]) -> str:

@@ -24,8 +24,8 @@ def as_text(line: str) -> str:
     Quotes are added if a shell or `split_commands` could interpret the text, or if it has an
     unclosed quote that would affect the text after it.
     """
-    is_active = re.search(rf"[;&|<>`]|\$\(|(?<!\S)(?:{_TOOLS}|{FILE_TOOLS})(?: |$)", line)
-    if is_active or re.search(r"""(?<!\w)'|\"""", re.sub(IN_QUOTES, " ", line)):
+    is_unsafe = re.search(rf"[;&|<>`]|\$\(|(?<!\S)(?:{_TOOLS}|{FILE_TOOLS})(?: |$)", line)
+    if is_unsafe or re.search(r"""(?<!\w)'|\"""", re.sub(IN_QUOTES, " ", line)):
         return '"' + re.sub(r'["\\$`]', r"\\\g<0>", line) + '"'
     return line
 
@@ -87,10 +87,12 @@ def advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
         parts[0] = f"{label} {parts[0][0]}", False
     elif label:
         parts.insert(0, (label, False))
-    following = [is_command for _text, is_command in parts[1:]]
+    next_is_command = [is_command for _text, is_command in parts[1:]]
     return [
-        (text if is_command else _punctuated(text, before_command=is_next), is_command)
-        for (text, is_command), is_next in zip(parts, [*following, False], strict=False)
+        (text if is_command else _punctuated(text, before_command=precedes_command), is_command)
+        for (text, is_command), precedes_command in zip(
+            parts, [*next_is_command, False], strict=False
+        )
     ]
 
 
@@ -128,12 +130,12 @@ def wrapped(
     word = r"""(?:\$?'[^']*'|"[^"]*"|[^\s'"`])+"""
     program = f"{re.escape(sturdis())}|kubectl|sturdis|{FILE_TOOLS}"
     end = r"[,;:.]?(?: {2,}|`|$)|[,;:.] "
-    unbroken = (
+    token_pattern = (
         rf"(?P<gap> *)(?P<word>`[^`]+`\S*|\(?{IN_QUOTES}\S*"
         rf"|[`(]?(?:{program})(?: {word})+?(?={end})\S*|\S+)"
     )
     lines, is_first_word = [start], True
-    for match in re.finditer(unbroken, line):
+    for match in re.finditer(token_pattern, line):
         if not is_first_word and measure(lines[-1] + match[0]) > width:
             lines.append(indent + match["word"])
         else:

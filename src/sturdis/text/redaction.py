@@ -65,8 +65,8 @@ def without_passwords(text: str, *, keep_users: bool = False, typed: Iterable[st
     return "".join(parts)
 
 
-def _with_option_values(words: Iterable[str]) -> list[str]:
-    return [word.partition("=")[2] if re.match(r"--[\w-]+=", word) else word for word in words]
+def _with_option_values(args: Iterable[str]) -> list[str]:
+    return [arg.partition("=")[2] if re.match(r"--[\w-]+=", arg) else arg for arg in args]
 
 
 def _is_redis(scheme: str) -> bool:
@@ -80,10 +80,10 @@ def _url_end(text: str, start: re.Match[str]) -> int:
     word = re.split(r"\s", line, maxsplit=1)[0]
     before = re.sub(r"[\w-]+=$", "", text[: start.start()][-100:])  # as in 'REDIS_URL=redis://…'
     closing = _CLOSING.get(before[-1:])
-    bare = word.rstrip(_PUNCTUATION)
+    stripped = word.rstrip(_PUNCTUATION)
     is_open = closing is not None and closing in line.rpartition("@")[2]
-    has_port = re.search(r"[^:@]:(?:[0-9]{1,5}|PORT)(?:/\w*)?$", bare) is not None
-    is_complete = has_port or ":" not in bare
+    has_port = re.search(r"[^:@]:(?:[0-9]{1,5}|PORT)(?:/\w*)?$", stripped) is not None
+    is_complete = has_port or ":" not in stripped
     if re.search("@(?!sha256:)", line[len(word) :]) and (
         is_open or word.startswith((":", "default:")) or not is_complete
     ):
@@ -93,20 +93,20 @@ def _url_end(text: str, start: re.Match[str]) -> int:
 
 def _mask_url(rest: str, *, keep_users: bool = False, is_redis: bool = True) -> str:
     """Return the part of a URL after its scheme, with the password masked."""
-    bare = rest.rstrip(_PUNCTUATION)
-    login, at, place = rest.rpartition("@")
-    if not at:
-        if not is_redis or _ENDPOINT.fullmatch(bare):
+    stripped = rest.rstrip(_PUNCTUATION)
+    login, separator, endpoint = rest.rpartition("@")
+    if not separator:
+        if not is_redis or _ENDPOINT.fullmatch(stripped):
             return rest
-        return f"{bare.partition(':')[0]}:{MASK}{rest[len(bare) :]}"
+        return f"{stripped.partition(':')[0]}:{MASK}{rest[len(stripped) :]}"
     user, colon, _ = login.partition(":")
-    is_path = login.startswith("/") and ".sock" in place
+    is_path = login.startswith("/") and ".sock" in endpoint
     if login in ("USER", "[USER") or (not colon and (keep_users or is_path)):
         return rest
     if re.fullmatch(r"(?:localhost|[0-9.]{7,}):[0-9]+|[^:]+:2?63(?:79|80)", login):
         return MASK  # HOST:PORT@PASSWORD
     is_user = colon and login != f"{user}:" and re.fullmatch(r"[\w.-]*", user)
-    return f"{user}:{MASK}@{place}" if is_user else f"{MASK}@{place}"
+    return f"{user}:{MASK}@{endpoint}" if is_user else f"{MASK}@{endpoint}"
 
 
 def _mask_schemeless(text: str) -> str:

@@ -56,12 +56,12 @@ def parse_bytes(written: str | int) -> int:
     return number
 
 
-def _hint(written: str | int) -> str:
+def _hint(quantity: str | int) -> str:
     """Suggest a correction for a mistyped unit, or fall back to example values."""
-    for suffix, meant in _MISTAKEN.items():
-        number = str(written).removesuffix(suffix).strip()
-        if str(written).endswith(suffix) and re.fullmatch(r"[0-9.]{1,20}", number):
-            return f". Did you mean {number}{meant}?"
+    for suffix, correction in _MISTAKEN.items():
+        number = str(quantity).removesuffix(suffix).strip()
+        if str(quantity).endswith(suffix) and re.fullmatch(r"[0-9.]{1,20}", number):
+            return f". Did you mean {number}{correction}?"
     return ". Use a value such as 512Mi or 1.5Gi"
 
 
@@ -88,8 +88,10 @@ def printable(text: str) -> str:
 def joined(texts: Iterable[str], most: int) -> str:
     """Join the first `most` texts with semicolons, and add "and N more" for the rest."""
     items = tuple(texts)
-    more = len(items) - most
-    return "; ".join((*items[:most], *((f"and {more} more",) if more > 0 else ())))
+    omitted_count = len(items) - most
+    return "; ".join(
+        (*items[:most], *((f"and {omitted_count} more",) if omitted_count > 0 else ()))
+    )
 
 
 def counted(number: int, noun: str, plural: str = "") -> str:
@@ -112,8 +114,8 @@ def capitalized(text: str) -> str:
 
 def listed(names: Sequence[str], most: int) -> str:
     """Join the first `most` names with commas, and add "and N more" for the rest."""
-    more = f" and {len(names) - most:,} more" if len(names) > most else ""
-    return ", ".join(names[:most]) + more
+    suffix = f" and {len(names) - most:,} more" if len(names) > most else ""
+    return ", ".join(names[:most]) + suffix
 
 
 _HIDDEN = re.compile(
@@ -158,10 +160,10 @@ def human_bytes(count: int) -> str:
 
 def _binary_size(count: int) -> tuple[str, str]:
     number, unit = float(count), ""
-    for following in ("Ki", "Mi", "Gi", "Ti", "Pi"):
+    for next_unit in ("Ki", "Mi", "Gi", "Ti", "Pi"):
         if number < 1024:  # noqa: PLR2004  the binary step
             break
-        number, unit = number / 1024, following
+        number, unit = number / 1024, next_unit
     return f"{number:.1f}".removesuffix(".0"), unit
 
 

@@ -25,7 +25,7 @@ def server(tmp_path):
 
 @pytest.fixture
 def masters(server):
-    with at_address(f"redis://{LOOPBACK}:{server.port}").link() as link, Masters(link) as masters:
+    with at_address(f"redis://{LOOPBACK}:{server.port}").link() as conn, Masters(conn) as masters:
         yield masters
 
 
@@ -75,11 +75,11 @@ def test_a_gap_is_reported_once_with_its_cause(server, masters, gap, is_idle):
     damage = {"trimmed": ("XTRIM", key, "MAXLEN", 0), "reset": ("DEL", key)}
     server.call(*damage.get(gap, ("XDEL", key, last)))
     if is_idle:
-        follower.verify()
+        follower.schedule_gap_check()
     else:
         server.call("XADD", key, f"{order(last)[0] + 1}-0", "event", "added", "jobId", 3)
     assert read(follower, masters) == [(gap, [] if is_idle else [b"3"])]
-    follower.verify()
+    follower.schedule_gap_check()
     assert read(follower, masters) == []
 
 
@@ -112,7 +112,7 @@ def test_a_cluster_is_read_slot_by_slot(tmp_path):
             emit(owner(servers, queue.name), 1, queue)
             follower.follow(queue)
         reached = at_address(f"redis://{LOOPBACK}:{servers[0].port}")
-        with reached.link() as link, Masters(link) as masters:
+        with reached.link() as conn, Masters(conn) as masters:
             assert read(follower, masters) == [("", [b"1"])] * 4
 
 

@@ -38,9 +38,9 @@ def exported(link, tmp_path, name="all", only=()):
 
 
 def answer(link, file, *options, status=0):
-    done = queues(link, "restore", file, "--yes", "--json", *options)
-    assert done.returncode == status, done.stderr
-    return json.loads(done.stdout)
+    result = queues(link, "restore", file, "--yes", "--json", *options)
+    assert result.returncode == status, result.stderr
+    return json.loads(result.stdout)
 
 
 @pytest.mark.slow
@@ -104,9 +104,9 @@ def test_readded_job_is_not_duplicated(link, tmp_path, new_id, expiry):
     link.call("FLUSHALL")
     add_deduplicated(link, new_id, "again", 5, *expiry)
     add(link, "order-7", timestamp=5)
-    done = put_back(link, file)
-    assert [one.id for one in (*done.duplicates, *done.conflicts)] == ["1", "order-7"]
-    assert (done.back, link.call("GET", "bull:mails:de:once")) == (1, b"2")
+    result = put_back(link, file)
+    assert [job.id for job in (*result.duplicates, *result.conflicts)] == ["1", "order-7"]
+    assert (result.back, link.call("GET", "bull:mails:de:once")) == (1, b"2")
     link.call("LREM", WAIT, 1, new_id)
     link.call("DEL", f"bull:mails:{new_id}", "bull:mails:de:again")  # it has run
     assert put_back(link, file).back == 0
@@ -121,10 +121,10 @@ def test_reused_ids_are_replaced_once_and_recorded(link, tmp_path):
     first, second = exported(link, tmp_path), exported(link, tmp_path, "second")
     link.call("FLUSHALL")
     add(link, 1, 2, 3, timestamp=9)
-    done = answer(link, first)
-    mapping = map(json.loads, Path(done["new_ids_file"]).read_text().splitlines())
-    assert {one["id"]: one["new_id"] for one in mapping} == {"1": "1-1", "2": "2-1"}
-    assert [one["id"] for one in done["conflicts"]] == ["3"]
+    result = answer(link, first)
+    mapping = map(json.loads, Path(result["new_ids_file"]).read_text().splitlines())
+    assert {job["id"]: job["new_id"] for job in mapping} == {"1": "1-1", "2": "2-1"}
+    assert [job["id"] for job in result["conflicts"]] == ["3"]
     link.call_all([("LTRIM", WAIT, -1, -1), ("DEL", "bull:mails:1", "bull:mails:2")])
     assert [put_back(link, file).back for file in (first, second)] == [0, 0]
 
@@ -162,11 +162,11 @@ def test_parents_wait_again_and_the_plan_names_those_that_ran(link, tmp_path):
     assert "1 parent (bull:reports:ran)" in queues(link, "restore", file, "--dry-run").stdout
     assert contents(link) == before
     assert put_back(link, file).parents_gone_on == ["bull:reports:ran"]
-    found = contents(link)
-    assert found[b"bull:reports:kept:dependencies"] == {b"bull:mails:1-1"}
-    assert found[b"bull:reports:released:dependencies"] == {b"bull:mails:2"}
+    keys = contents(link)
+    assert keys[b"bull:reports:kept:dependencies"] == {b"bull:mails:1-1"}
+    assert keys[b"bull:reports:released:dependencies"] == {b"bull:mails:2"}
     assert link.call("ZCARD", "bull:reports:waiting-children") == 2
-    assert b"bull:reports:wait" not in found
+    assert b"bull:reports:wait" not in keys
 
 
 def test_a_child_on_the_server_reports_to_the_new_id_of_its_parent(link, tmp_path):
@@ -185,15 +185,15 @@ def test_an_undo_finds_the_jobs_that_its_file_wrongly_calls_unchanged(link, tmp_
     with Export(tmp_path / "jobs", db=0, reason="remove") as saved:
         saved.save(QUEUE, "waiting", [Job(name, FIELDS) for name in names], 6)
         saved.sync()
-        saved.keep(QUEUE, "waiting", names)
+        saved.mark_unchanged(QUEUE, "waiting", names)
     add(link, "there")
     add(link, "unplaced", listed=False)
     link.call("LPUSH", WAIT, "dangling")
     link.call("HSET", "bull:mails:sturdis:removed", "marked@1", "removed")
     for event, job in (("waiting", "waited"), ("waiting", "ran"), ("active", "ran")):
         link.call("XADD", "bull:mails:events", "*", "event", event, "jobId", job)
-    done = answer(link, tmp_path / "jobs", status=1)
-    assert [one["id"] for one in done["uncertain"]] == ["unknown"]
+    result = answer(link, tmp_path / "jobs", status=1)
+    assert [job["id"] for job in result["uncertain"]] == ["unknown"]
     assert sorted(link.call("LRANGE", WAIT, 0, -1)) == sorted({*names} - {b"ran", b"unknown"})
     assert put_back(link, tmp_path / "jobs").back == 0
 
@@ -210,9 +210,9 @@ def test_restores_job_orphaned_by_a_failed_task(link, tmp_path, reason, state):
 
 
 def test_restores_expiries_that_have_not_passed(link, tmp_path):
-    more = {"logs": [b"x"], "expiries": [b"", b"99999999999999", b":logs", b"5"]}
+    extras = {"logs": [b"x"], "expiries": [b"", b"99999999999999", b":logs", b"5"]}
     with Export(tmp_path / "jobs") as saved:
-        saved.save(QUEUE, "waiting", [Job(b"1", FIELDS, more)], 6)
+        saved.save(QUEUE, "waiting", [Job(b"1", FIELDS, extras)], 6)
         saved.sync()
     put_back(link, tmp_path / "jobs")
     assert link.call("PTTL", "bull:mails:1") > 0
@@ -222,16 +222,16 @@ def test_restores_expiries_that_have_not_passed(link, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 3, 7, 11])
 def test_a_worker_takes_the_restored_jobs_in_their_order(link, tmp_path, seed):
-    chance = random.Random(seed)  # noqa: S311
-    survivors, newer = chance.choice([0, 3, 400]), chance.choice([2, 300, 2_500])
+    rng = random.Random(seed)  # noqa: S311
+    survivors, newer = rng.choice([0, 3, 400]), rng.choice([2, 300, 2_500])
     lost = range(survivors + 1, survivors + 400)
     add(link, *range(1, survivors + 1), *range(1_000, 1_000 + newer))
     taken, added = [], []
 
     def work(command):
         if "check" not in command and "settings" not in command:
-            taken.extend(map(int, link.call("RPOP", WAIT, chance.choice([1, 30, 250])) or ()))
-            new = range(10_000 + len(added), 10_000 + len(added) + chance.choice([1, 1, 20, 1_100]))
+            taken.extend(map(int, link.call("RPOP", WAIT, rng.choice([1, 30, 250])) or ()))
+            new = range(10_000 + len(added), 10_000 + len(added) + rng.choice([1, 1, 20, 1_100]))
             link.call("LPUSH", WAIT, *new)
             added.extend(new)
 
@@ -305,8 +305,8 @@ def test_rejected_write_never_loses_or_duplicates_a_job(link, tmp_path, action):
             else:
                 break
         if batch > len(lost):  # else jobs are staged: whole, and in no state until the next run
-            whole = [job for job in range(1, 6) if link.call("EXISTS", f"bull:mails:{job}")]
-            assert sorted(waiting(link)) == whole, writes
+            existing = [job for job in range(1, 6) if link.call("EXISTS", f"bull:mails:{job}")]
+            assert sorted(waiting(link)) == existing, writes
         put_back(link, file)
         after = {key: value for key, value in contents(link).items() if b":merge:" not in key}
         assert after == before, writes

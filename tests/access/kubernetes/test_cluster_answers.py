@@ -28,7 +28,7 @@ VERBS = [
 def environ(tmp_path: Path) -> Callable[[str], dict[str, str]]:
     """Give a function that gives an environment whose current context leads to an address."""
 
-    def written(server: str) -> dict[str, str]:
+    def write_kubeconfig(server: str) -> dict[str, str]:
         config = tmp_path / "config"
         config.write_text(
             f"""\
@@ -42,27 +42,27 @@ current-context: there
         )
         return os.environ | {"KUBECONFIG": str(config)}
 
-    return written
+    return write_kubeconfig
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("words", VERBS, ids=lambda words: words[0])
 def test_rejects_html_response(environ, words):
     with answering("text/html", b"<html>Please log in</html>") as server:
-        answer = sturdis(*words, env=environ(server))
-    assert (answer.returncode, error_code(answer)) == (18, "cluster.unreachable")
-    assert f"{server} responded, but is not a Kubernetes API server" in answer.stderr
-    assert "status 200 with text/html" in answer.stderr
+        result = sturdis(*words, env=environ(server))
+    assert (result.returncode, error_code(result)) == (18, "cluster.unreachable")
+    assert f"{server} responded, but is not a Kubernetes API server" in result.stderr
+    assert "status 200 with text/html" in result.stderr
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("body", "status"), [(b"[]", 200), (b"{}", 200), (b"{", 200), (b"", 302)])
 def test_rejects_non_kubernetes_response(environ, body, status):
     with answering("application/json", body, status) as server:
-        for words in (("apply", "--dry-run"), ("verify", "--context", "there")):
-            answer = sturdis(*words, env=environ(server))
-            assert (answer.returncode, error_code(answer)) == (18, "cluster.unreachable")
-            assert f"status {status}" in answer.stderr
+        for args in (("apply", "--dry-run"), ("verify", "--context", "there")):
+            result = sturdis(*args, env=environ(server))
+            assert (result.returncode, error_code(result)) == (18, "cluster.unreachable")
+            assert f"status {status}" in result.stderr
 
 
 ASKING = """
@@ -87,11 +87,11 @@ WATCH = "next(cluster.watch(POD, 'redis', seconds=10))['kind']"
 def test_retries_busy_api_server_after_a_short_delay(environ, ask, busy, printed):
     body = b'{"kind": "Pod", "type": "ADDED", "object": {"kind": "Pod"}}'
     with answering("application/json", body, busy=busy) as server:
-        answer = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-c", ASKING.format(ask=ask)], env=environ(server),
             capture_output=True, text=True, check=True,
         )  # fmt: skip
-    assert answer.stdout == f"{printed}\n"
+    assert result.stdout == f"{printed}\n"
 
 
 def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
@@ -103,13 +103,13 @@ def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
         "class Loaded:\n"
         "    field = Interrupted()\n"
     )
-    answer = subprocess.run(
+    result = subprocess.run(
         [*STURDIS, "cli", "--target", "redis://127.0.0.1:1", "ping"],
         env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True, check=False,
     )  # fmt: skip
     # From Python 3.12 on click sees the interrupt, and ends the line on which a terminal shows ^C.
-    said = "Interrupted.\n" if sys.version_info < (3, 12) else "\nInterrupted.\n"
-    assert (answer.returncode, answer.stdout, answer.stderr) == (130, "", said)
+    expected = "Interrupted.\n" if sys.version_info < (3, 12) else "\nInterrupted.\n"
+    assert (result.returncode, result.stdout, result.stderr) == (130, "", expected)
 
 
 @pytest.mark.slow
@@ -117,20 +117,20 @@ def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
 def test_connection_names_the_deployed_secret(environ, manager):
     spec = Spec(access=Access(password_secret="of-the-team"))
     objects_of_spec = objects.deployment(spec).values()
-    (running,) = (one for one in objects_of_spec if one["kind"] == "StatefulSet")
+    (running,) = (manifest for manifest in objects_of_spec if manifest["kind"] == "StatefulSet")
     running["metadata"]["managedFields"] = [{"manager": manager, "operation": "Apply"}]
     with answering("application/json", json.dumps(running).encode()) as server:
-        answer = sturdis("connect", "--context", "there", "--variables", env=environ(server))
-    assert answer.returncode == 0
-    assert 'value: "redis://redis.redis.svc.cluster.local:6379"' in answer.stdout
-    assert "secretKeyRef: {name: of-the-team, key: password}" in answer.stdout
+        result = sturdis("connect", "--context", "there", "--variables", env=environ(server))
+    assert result.returncode == 0
+    assert 'value: "redis://redis.redis.svc.cluster.local:6379"' in result.stdout
+    assert "secretKeyRef: {name: of-the-team, key: password}" in result.stdout
 
 
 def test_connection_to_a_missing_deployment_is_not_guessed(environ):
     missing = b'{"kind": "Status", "reason": "NotFound", "code": 404}'
     with answering("application/json", missing, 404) as server:
-        answer = sturdis("connect", "--context", "there", env=environ(server))
-    assert error_code(answer) == "cluster.no_pod"
+        result = sturdis("connect", "--context", "there", env=environ(server))
+    assert error_code(result) == "cluster.no_pod"
 
 
 @pytest.mark.parametrize(
@@ -143,6 +143,6 @@ def test_connection_to_a_missing_deployment_is_not_guessed(environ):
 )
 def test_rejects_invalid_namespace(environ, verb, namespace, why):
     with answering("text/html", b"") as server:
-        answer = sturdis(verb, "-n", namespace, "--dry-run", env=environ(server))
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert why in answer.stderr
+        result = sturdis(verb, "-n", namespace, "--dry-run", env=environ(server))
+    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert why in result.stderr

@@ -43,8 +43,8 @@ CLOSED = Spec(access=Access(password_secret="logins"))
 def test_rejected_password_is_explained_by_the_pods_configuration(
     spec, started_by, given, what, do
 ):
-    place = objects.place(spec)
-    error = denied(place, pod(started_by), spec, "WRONGPASS", COMMANDS, given=given)
+    deployment = objects.place(spec)
+    error = denied(deployment, pod(started_by), spec, "WRONGPASS", COMMANDS, given=given)
     assert what in error.what
     assert do in error.do
     assert error.why.startswith("WRONGPASS")

@@ -20,19 +20,19 @@ from tests.support.pod_states import container, scene
 pytestmark = pytest.mark.pure
 
 
-def event(reason: str, message: str, uid: str = "uid-of-pod", **more: Any) -> dict[str, Any]:
+def event(reason: str, message: str, uid: str = "uid-of-pod", **extra: Any) -> dict[str, Any]:
     return {
-        "metadata": {"name": reason, "uid": f"{reason}{more}"},
-        "involvedObject": {"uid": uid, "fieldPath": more.pop("part", None)},
+        "metadata": {"name": reason, "uid": f"{reason}{extra}"},
+        "involvedObject": {"uid": uid, "fieldPath": extra.pop("part", None)},
         "reason": reason,
         "message": message,
         "lastTimestamp": "2026-11-25T12:00:00Z",
-    } | more
+    } | extra
 
 
 def only(found: DeploymentState) -> Trouble:
-    (trouble,) = troubles(found, COMMANDS)
-    return trouble
+    (problem,) = troubles(found, COMMANDS)
+    return problem
 
 
 PENDING = claim() | {"status": {"phase": "Pending"}}
@@ -40,29 +40,29 @@ UNSCHEDULED = {"type": "PodScheduled", "status": "False", "reason": "Unschedulab
 
 
 def unscheduled(message: str, **other: Any) -> DeploymentState:
-    found = scene(**other)
-    assert found.pod is not None
-    found.pod["status"]["conditions"] = [UNSCHEDULED | {"message": message}]
-    del found.pod["spec"]["nodeName"]
-    return found
+    state = scene(**other)
+    assert state.pod is not None
+    state.pod["status"]["conditions"] = [UNSCHEDULED | {"message": message}]
+    del state.pod["spec"]["nodeName"]
+    return state
 
 
 def test_healthy_deployment_has_no_problems():
-    well = scene(container(ready=True, started=True), container("redis-exporter", ready=True))
-    assert troubles(well, COMMANDS) == ()
+    healthy = scene(container(ready=True, started=True), container("redis-exporter", ready=True))
+    assert troubles(healthy, COMMANDS) == ()
 
 
 def test_reports_missing_storage_class():
-    words = 'storageclass.storage.k8s.io "longhorn-replicated" not found'
-    events = [event("ProvisioningFailed", words, "uid-of-claim")]
-    trouble = only(unscheduled("pod has unbound immediate claims", claim=PENDING, events=events))
-    assert (trouble.about, trouble.why) == ("claim", words)
-    assert "kubectl --context test get storageclass" in trouble.do
+    message = 'storageclass.storage.k8s.io "longhorn-replicated" not found'
+    events = [event("ProvisioningFailed", message, "uid-of-claim")]
+    problem = only(unscheduled("pod has unbound immediate claims", claim=PENDING, events=events))
+    assert (problem.about, problem.why) == ("claim", message)
+    assert "kubectl --context test get storageclass" in problem.do
 
 
 def test_silent_provisioner_names_the_storage_class():
-    trouble = only(scene(claim=PENDING))
-    assert "longhorn-replicated" in trouble.why
+    problem = only(scene(claim=PENDING))
+    assert "longhorn-replicated" in problem.why
 
 
 def test_claim_waiting_for_its_pod_is_normal():
@@ -71,8 +71,8 @@ def test_claim_waiting_for_its_pod_is_normal():
 
 
 def test_lost_claim_gets_advice_that_protects_data():
-    trouble = only(scene(claim=claim() | {"status": {"phase": "Lost"}}))
-    assert "do not delete the PVC" in trouble.do
+    problem = only(scene(claim=claim() | {"status": {"phase": "Lost"}}))
+    assert "do not delete the PVC" in problem.do
 
 
 def test_newest_event_wins():
@@ -99,36 +99,36 @@ def test_ignores_events_of_a_previous_pod():
     ],
 )
 def test_explains_unschedulable_pod(words, do):
-    trouble = only(unscheduled(words))
-    assert trouble.why == words
-    assert do in trouble.do
+    problem = only(unscheduled(words))
+    assert problem.why == words
+    assert do in problem.do
 
 
 @pytest.mark.parametrize("reason", ["ErrImagePull", "ImagePullBackOff", "InvalidImageName"])
 def test_reports_image_pull_failure(reason):
     waiting = container(state={"waiting": {"reason": reason, "message": "no such host"}})
-    trouble = only(scene(waiting))
-    assert "redis:8.2.10" in trouble.what
-    assert trouble.why == "no such host"
+    problem = only(scene(waiting))
+    assert "redis:8.2.10" in problem.what
+    assert problem.why == "no such host"
 
 
 def test_prefers_registry_error_to_back_off():
     waiting = container(state={"waiting": {"reason": "ImagePullBackOff", "message": "Back-off"}})
-    words = 'Failed to pull image "redis:8.2.10": not found'
-    failed = event("Failed", words, part="spec.containers{redis}")
+    message = 'Failed to pull image "redis:8.2.10": not found'
+    failed = event("Failed", message, part="spec.containers{redis}")
     other = event(
         "Failed", "Failed to pull image: of the exporter", part="spec.containers{redis-exporter}",
         lastTimestamp="2026-11-25T12:00:09Z",
     )  # fmt: skip
-    assert only(scene(waiting, events=[failed, other])).why == words
+    assert only(scene(waiting, events=[failed, other])).why == message
 
 
 def test_reports_missing_secret():
-    words = 'secret "redis-access" not found'
-    state = {"waiting": {"reason": "CreateContainerConfigError", "message": words}}
-    trouble = only(scene(container(state=state)))
-    assert trouble.why == words
-    assert "access.passwordSecret" in trouble.do
+    message = 'secret "redis-access" not found'
+    state = {"waiting": {"reason": "CreateContainerConfigError", "message": message}}
+    problem = only(scene(container(state=state)))
+    assert problem.why == message
+    assert "access.passwordSecret" in problem.do
 
 
 def crashed(
@@ -143,10 +143,10 @@ def crashed(
 
 
 def test_reports_crash_with_status_and_log():
-    trouble = only(crashed("one\ntwo\n"))
-    assert "code 1 (3 restarts so far)" in trouble.what
-    assert trouble.why == "one\ntwo"
-    assert "logs redis-0 -c redis --previous" in trouble.do
+    problem = only(crashed("one\ntwo\n"))
+    assert "code 1 (3 restarts so far)" in problem.what
+    assert problem.why == "one\ntwo"
+    assert "logs redis-0 -c redis --previous" in problem.do
 
 
 def test_repeated_crash_is_one_problem():
@@ -159,9 +159,9 @@ def test_quotes_the_start_scripts_refusal():
         "starting\nerror[data.corrupt]: the append-only file is damaged\n"
         "why: byte 4711 of appendonly.aof.2.incr.aof\ndo:  sturdis repair\n"
     )
-    trouble = only(crashed(log))
-    assert "is damaged: byte 4711" in trouble.why
-    assert trouble.do == "sturdis repair"
+    problem = only(crashed(log))
+    assert "is damaged: byte 4711" in problem.why
+    assert problem.do == "sturdis repair"
 
 
 @pytest.mark.parametrize("error", ["Bad file format", "Unexpected end of file"])
@@ -190,8 +190,8 @@ def test_start_scripts_advice_keeps_its_sentences_and_commands_whole():
 
 
 def test_reports_oom_kill():
-    trouble = only(crashed("x", code=137, reason="OOMKilled"))
-    assert "memory.limit" in trouble.do
+    problem = only(crashed("x", code=137, reason="OOMKilled"))
+    assert "memory.limit" in problem.do
 
 
 def test_kill_without_a_log_lists_possible_causes():
@@ -199,18 +199,18 @@ def test_kill_without_a_log_lists_possible_causes():
 
 
 def test_reports_who_rejected_pod_creation():
-    words = 'pods "redis-0" is forbidden: violates PodSecurity "restricted:latest"'
-    refused = event("FailedCreate", words, "uid-of-set")
-    found = replace(scene(events=[refused]), pod=None)
-    assert only(found).why == words
+    message = 'pods "redis-0" is forbidden: violates PodSecurity "restricted:latest"'
+    rejection = event("FailedCreate", message, "uid-of-set")
+    state = replace(scene(events=[rejection]), pod=None)
+    assert only(state).why == message
 
 
 def test_explains_pod_that_cannot_be_adopted():
-    words = (
+    message = (
         "update Pod redis-0 in StatefulSet redis failed error: pod updates may not change fields"
     )
-    failed = scene(events=[event("FailedUpdate", words, "uid-of-set")])
-    assert only(failed).why == words
+    failed = scene(events=[event("FailedUpdate", message, "uid-of-set")])
+    assert only(failed).why == message
     assert "delete pod redis-0" in only(failed).do
     assert failed.pod is not None
     failed.pod["metadata"]["ownerReferences"] = [{"uid": "uid-of-set", "controller": True}]
@@ -225,17 +225,17 @@ def test_reports_volume_attached_to_another_node():
 
 def test_unready_server_shows_probe_output():
     running = container(started=True, state={"running": {}})
-    words = "Readiness probe failed: NOAUTH Authentication required."
-    heard = event("Unhealthy", words, part="spec.containers{redis}")
-    assert only(scene(running, events=[heard])).why == words
+    message = "Readiness probe failed: NOAUTH Authentication required."
+    probe_event = event("Unhealthy", message, part="spec.containers{redis}")
+    assert only(scene(running, events=[probe_event])).why == message
 
 
 def test_loading_is_a_stage_and_not_a_problem():
     loading = container(started=False, state={"running": {}})
-    words = "Startup probe failed: LOADING Redis is loading"
-    found = scene(loading, events=[event("Unhealthy", words, part="spec.containers{redis}")])
-    assert troubles(found, COMMANDS) == ()
-    assert "LOADING" in progress.stage(found)
+    message = "Startup probe failed: LOADING Redis is loading"
+    state = scene(loading, events=[event("Unhealthy", message, part="spec.containers{redis}")])
+    assert troubles(state, COMMANDS) == ()
+    assert "LOADING" in progress.stage(state)
 
 
 STATES = st.sampled_from(
@@ -265,12 +265,12 @@ STATUSES = st.builds(
     log=st.text(max_size=40),
 )
 def test_any_state_can_be_described(statuses, phase, has_pod, log):
-    found = scene(*statuses, claim=claim() | {"status": {"phase": phase}}, logs={"redis": log})
-    found = found if has_pod else replace(found, pod=None)
-    for trouble in troubles(found, COMMANDS):
-        assert trouble.what
-        assert trouble.why
-        assert trouble.do
-    assert progress.stage(found)
-    assert not progress.serves(found)
-    json.dumps(progress.stage(found))
+    state = scene(*statuses, claim=claim() | {"status": {"phase": phase}}, logs={"redis": log})
+    state = state if has_pod else replace(state, pod=None)
+    for problem in troubles(state, COMMANDS):
+        assert problem.what
+        assert problem.why
+        assert problem.do
+    assert progress.stage(state)
+    assert not progress.serves(state)
+    json.dumps(progress.stage(state))

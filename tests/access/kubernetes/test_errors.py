@@ -12,7 +12,7 @@ pytestmark = pytest.mark.pure
 @pytest.mark.parametrize(("manager", "option"), [("sturdis", "--abort"), ("helm", "--adopt")])
 def test_a_service_that_was_moved_is_not_taken_over(manager, option):
     cause = {"field": ".spec.selector", "message": f'conflict with "{manager}" using v1'}
-    answer = {"details": {"causes": [cause]}}
-    error = errors.refused(errors.CONFLICT, answer, "patch", Ref(SERVICE, "redis"), PLAIN)
+    response = {"details": {"causes": [cause]}}
+    error = errors.refused(errors.CONFLICT, response, "patch", Ref(SERVICE, "redis"), PLAIN)
     assert option in error.do
     assert ("--adopt" in error.do) == (option == "--adopt")

@@ -56,14 +56,14 @@ class Tunnel(socketserver.StreamRequestHandler):
         if self.rfile.read(1) == b"\x05":
             self.rfile.read(self.rfile.read(1)[0])
             self.wfile.write(b"\x05\x00")
-            asked = self.rfile.read(self.rfile.read(5)[4] + 2)[:-2]
+            host = self.rfile.read(self.rfile.read(5)[4] + 2)[:-2]
             self.wfile.write(b"\x05\x00\x00\x01" + bytes(6))
         else:
-            asked = self.rfile.readline().split()[1].partition(b":")[0]
+            host = self.rfile.readline().split()[1].partition(b":")[0]
             while self.rfile.readline().strip():
                 pass
             self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
-        self.server.seen.append(asked.decode())
+        self.server.seen.append(host.decode())
         with socket.create_connection(self.server.api) as api, contextlib.suppress(OSError):
             other = {api: self.connection, self.connection: api}
             while data := (ready := select.select(list(other), [], [])[0][0]).recv(1 << 16):
@@ -114,9 +114,11 @@ def configure(api, tmp_path):
 
 def plugin(folder, script, **settings):
     """Return a user whose exec plugin runs `script`; there `answer STATUS` prints credentials."""
-    answer = f"""printf '{{"apiVersion":"{V1}","kind":"ExecCredential","status":%s}}' "$1\""""
+    print_command = (
+        f"""printf '{{"apiVersion":"{V1}","kind":"ExecCredential","status":%s}}' "$1\""""
+    )
     file = folder / "plugin"
-    file.write_text(f'#!/bin/sh\ncd "${{0%/*}}"\nanswer() {{ {answer}; }}\n{script}\n')
+    file.write_text(f'#!/bin/sh\ncd "${{0%/*}}"\nanswer() {{ {print_command}; }}\n{script}\n')
     file.chmod(0o755)
     return {"exec": {"apiVersion": V1, "command": "./plugin", "env": None, **settings}}
 
@@ -130,19 +132,19 @@ def get_pod(times=1):
 def request_in_every_way():
     with Cluster() as cluster:
         cluster.get(A_POD)
-        with pytest.raises(ClusterError) as refusal:
+        with pytest.raises(ClusterError) as exc_info:
             next(cluster.watch(POD, "default", seconds=60))
-        assert refusal.value.code == "cluster.not_found"
+        assert exc_info.value.code == "cluster.not_found"
         for part in ("exec", "portforward"):
             with streams.open_stream(cluster, A_POD, part, []) as stream:
                 assert isinstance(stream.network.get_extra_info("socket"), ssl.SSLSocket)
 
 
 def refusal_of(code):
-    with pytest.raises(ClusterError) as refusal:
+    with pytest.raises(ClusterError) as exc_info:
         get_pod()
-    assert refusal.value.code == code
-    return f"{refusal.value.what}: {refusal.value.why}"
+    assert exc_info.value.code == code
+    return f"{exc_info.value.what}: {exc_info.value.why}"
 
 
 def tokens(api):
@@ -175,10 +177,10 @@ def test_requests_watches_and_streams_take_the_proxy(api, configure, scheme):
 def test_a_proxy_that_is_down_is_named_and_not_bypassed(api, configure):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        at = f"127.0.0.1:{closed.getsockname()[1]}"
-        configure({"token": "t"}, proxy_url=f"http://ann:s3cr3t@{at}")
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        configure({"token": "t"}, proxy_url=f"http://ann:s3cr3t@{address}")
         message = refusal_of("cluster.unreachable")
-    assert f"through the proxy http://{at}" in message
+    assert f"through the proxy http://{address}" in message
     assert "s3cr3t" not in message
     assert not api.seen
 
@@ -198,9 +200,9 @@ def test_a_rotated_token_file_is_read_again(api, configure, tmp_path):
     get_pod()
     (tmp_path / "token").write_text("stale\n")
     with Cluster() as cluster:
-        with pytest.raises(ClusterError) as refusal:
+        with pytest.raises(ClusterError) as exc_info:
             next(cluster.watch(POD, "default", seconds=60))
-        assert refusal.value.code == "cluster.denied"
+        assert exc_info.value.code == "cluster.denied"
         (tmp_path / "token").write_text("new\n")
         cluster.get(A_POD)
     assert tokens(api) == ["Bearer fallback", "Bearer stale", "Bearer stale", "Bearer new"]
@@ -264,8 +266,8 @@ def test_a_plugin_reads_from_a_terminal_and_never_from_a_pipe(api, configure, tm
     subprocess.run(command, input=b"456\n", check=True)
     assert tokens(api) == ["Bearer code-123", "Bearer code-"]
     configure(plugin(tmp_path, script, interactiveMode="Always"))
-    refused = subprocess.run(command, input=b"", capture_output=True, check=False)
-    assert (refused.returncode, len(api.seen)) == (1, 2)
+    result = subprocess.run(command, input=b"", capture_output=True, check=False)
+    assert (result.returncode, len(api.seen)) == (1, 2)
 
 
 @pytest.mark.parametrize(

@@ -51,16 +51,16 @@ def test_later_writes_survive_only_after_a_rewrite(tmp_path, rewrites):
 @pytest.mark.slow
 @pytest.mark.parametrize("shell", shells.SHELLS)
 def test_finds_the_first_transaction_without_exec_whatever_the_values(tmp_path, shell):
-    parts, chance = tmp_path / "appendonlydir", random.Random(1)  # noqa: S311
+    parts, rng = tmp_path / "appendonlydir", random.Random(1)  # noqa: S311
     parts.mkdir()
     (parts / "a.manifest").write_text("file a.incr.aof seq 1 type i\n")
     (parts / "left-over.incr.aof").write_bytes(resp.MULTI)
     values = (b"MULTI", b"EXEC", b"\0\xff\r\n", b"x" * 5000)
     for _ in range(30):
-        are_open = [chance.random() < 0.2 for _ in range(chance.randrange(5))]
+        are_open = [rng.random() < 0.2 for _ in range(rng.randrange(5))]
         text = b""
         for is_open in are_open:
-            inside, after = (command(b"SET", b"key", chance.choice(values)) for _ in range(2))
+            inside, after = (command(b"SET", b"key", rng.choice(values)) for _ in range(2))
             text += resp.MULTI + inside + (b"" if is_open else resp.EXEC) + after
         (parts / "a.incr.aof").write_bytes(text)
         first = f"transaction {are_open.index(True) + 1} of a.incr.aof\n" if any(are_open) else ""

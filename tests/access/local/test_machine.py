@@ -23,7 +23,7 @@ HugePages_Total:       0
 
 
 @pytest.fixture
-def laid_out(tmp_path: Path) -> Path:
+def fake_root(tmp_path: Path) -> Path:
     """A machine up for 1000 s with one process, 42, that is 100 s old."""
     ticks = 900 * os.sysconf("SC_CLK_TCK")
     files = {
@@ -55,39 +55,39 @@ def look(root: Path, pid: str = "42", age: str = "100", folder: str | None = "/"
 def test_identifies_local_server_by_pid_and_uptime(tmp_path):
     with start_server(tmp_path) as server:
         info = server.info("server")
-        seen = machine.of_server(info, {"dir": str(tmp_path)})
+        host = machine.of_server(info, {"dir": str(tmp_path)})
         older = machine.of_server(info | {"uptime_in_seconds": "100000"}, {"dir": str(tmp_path)})
         ended = machine.of_server(info | {"process_id": "99999999"}, {"dir": str(tmp_path)})
-    assert isinstance(seen, Machine)
+    assert isinstance(host, Machine)
     assert (older, ended) == (machine.NOT_HERE, machine.NOT_HERE)
     free = subprocess.run(
         ["df", "--output=avail", "--block-size=1", tmp_path],
         capture_output=True, text=True, check=True,
     )  # fmt: skip
-    assert isinstance(seen.disk_free, int)
-    assert seen.disk_free == pytest.approx(int(free.stdout.split()[1]), rel=0.2)
-    assert isinstance(seen.memory_limit, int)
-    assert isinstance(seen.available, int)
-    assert seen.available > 0
-    assert 0 < seen.memory_limit <= os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    assert seen.overcommit in {"0", "1", "2"}
+    assert isinstance(host.disk_free, int)
+    assert host.disk_free == pytest.approx(int(free.stdout.split()[1]), rel=0.2)
+    assert isinstance(host.memory_limit, int)
+    assert isinstance(host.available, int)
+    assert host.available > 0
+    assert 0 < host.memory_limit <= os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    assert host.overcommit in {"0", "1", "2"}
     if Path("/sys/kernel").exists():
-        assert seen.huge_pages in {"always", "madvise", "never"}
+        assert host.huge_pages in {"always", "madvise", "never"}
 
 
-def test_huge_pages_are_invisible_without_sysfs(laid_out):
-    shutil.rmtree(laid_out / "sys")
-    seen = look(laid_out)
-    assert isinstance(seen, Machine)
-    assert isinstance(seen.huge_pages, NotVisible)
+def test_huge_pages_are_invisible_without_sysfs(fake_root):
+    shutil.rmtree(fake_root / "sys")
+    host = look(fake_root)
+    assert isinstance(host, Machine)
+    assert isinstance(host.huge_pages, NotVisible)
 
 
-def test_reads_linux_settings(laid_out):
-    seen = look(laid_out)
-    assert isinstance(seen, Machine)
-    assert (seen.memory_limit, seen.limited_by) == (256 * MIB, "its cgroup")
-    assert (seen.available, seen.commit_room) == (768 * MIB, 512 * MIB)
-    assert (seen.overcommit, seen.huge_pages) == ("1", "always")
+def test_reads_linux_settings(fake_root):
+    host = look(fake_root)
+    assert isinstance(host, Machine)
+    assert (host.memory_limit, host.limited_by) == (256 * MIB, "its cgroup")
+    assert (host.available, host.commit_room) == (768 * MIB, 512 * MIB)
+    assert (host.overcommit, host.huge_pages) == ("1", "always")
 
 
 @pytest.mark.parametrize(
@@ -100,35 +100,38 @@ def test_reads_linux_settings(laid_out):
         ("4:memory:/pod", "9223372036854771712", 1024 * MIB),
     ],
 )
-def test_the_smallest_limit_counts_in_both_versions_of_cgroups(laid_out, cgroup, limit, expected):
-    (laid_out / "proc/42/cgroup").write_text(cgroup)
-    one, two = "sys/fs/cgroup/memory/pod/memory.limit_in_bytes", "sys/fs/cgroup/pod/memory.max"
-    path = laid_out / (one if "memory" in cgroup else two)
+def test_the_smallest_limit_counts_in_both_versions_of_cgroups(fake_root, cgroup, limit, expected):
+    (fake_root / "proc/42/cgroup").write_text(cgroup)
+    v1_path, v2_path = (
+        "sys/fs/cgroup/memory/pod/memory.limit_in_bytes",
+        "sys/fs/cgroup/pod/memory.max",
+    )
+    path = fake_root / (v1_path if "memory" in cgroup else v2_path)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(limit or "max")
-    seen = look(laid_out)
-    assert isinstance(seen, Machine)
-    assert seen.memory_limit == expected
+    host = look(fake_root)
+    assert isinstance(host, Machine)
+    assert host.memory_limit == expected
 
 
 @pytest.mark.parametrize(
     ("pid", "age"),
     [("43", "100"), ("42", "120"), ("", "100"), ("x", "100"), ("42", ""), ("../42", "100")],
 )
-def test_different_process_or_uptime_means_a_remote_server(laid_out, pid, age):
-    assert isinstance(look(laid_out, pid, age), NotVisible)
+def test_different_process_or_uptime_means_a_remote_server(fake_root, pid, age):
+    assert isinstance(look(fake_root, pid, age), NotVisible)
 
 
-def test_missing_facts_are_unseen_and_the_rest_is_read(laid_out):
-    (laid_out / "proc/meminfo").write_text("MemTotal: 1 kB\n")
-    (laid_out / "proc/sys/vm/overcommit_memory").unlink()
-    (laid_out / "sys/kernel/mm/transparent_hugepage/enabled").write_text("nothing")
-    seen = look(laid_out, folder=str(laid_out / "no-such-folder"))
-    assert isinstance(seen, Machine)
+def test_missing_facts_are_unseen_and_the_rest_is_read(fake_root):
+    (fake_root / "proc/meminfo").write_text("MemTotal: 1 kB\n")
+    (fake_root / "proc/sys/vm/overcommit_memory").unlink()
+    (fake_root / "sys/kernel/mm/transparent_hugepage/enabled").write_text("nothing")
+    host = look(fake_root, folder=str(fake_root / "no-such-folder"))
+    assert isinstance(host, Machine)
     for fact in (
-        seen.available, seen.commit_room, seen.overcommit, seen.huge_pages, seen.disk_free
+        host.available, host.commit_room, host.overcommit, host.huge_pages, host.disk_free
     ):  # fmt: skip
         assert isinstance(fact, Unseen)
         assert fact.reason
-    assert seen.memory_limit == 1024
-    assert isinstance(look(laid_out, folder=None), Machine)
+    assert host.memory_limit == 1024
+    assert isinstance(look(fake_root, folder=None), Machine)

@@ -11,11 +11,11 @@ from sturdis.access.local import signals
 
 
 @pytest.fixture
-def heard():
+def received_signals():
     """Install a custom SIGTERM handler, and yield the signals that it receives."""
-    told: list[int] = []
-    before = signal.signal(signal.SIGTERM, lambda number, _frame: told.append(number))
-    yield told
+    received: list[int] = []
+    before = signal.signal(signal.SIGTERM, lambda number, _frame: received.append(number))
+    yield received
     signal.signal(signal.SIGTERM, before)
 
 
@@ -30,13 +30,13 @@ def test_handlers_are_restored_after_cleanup(number):
     assert signal.getsignal(number) == before
 
 
-def test_keeps_custom_signal_handler(heard):
+def test_keeps_custom_signal_handler(received_signals):
     with signals.unwinding():
         os.kill(os.getpid(), signal.SIGTERM)
         signals.ignore()
         os.kill(os.getpid(), signal.SIGTERM)
     os.kill(os.getpid(), signal.SIGTERM)
-    assert heard == [signal.SIGTERM, signal.SIGTERM]
+    assert received_signals == [signal.SIGTERM, signal.SIGTERM]
 
 
 def test_termination_unwinds_like_ctrl_c():
@@ -46,26 +46,26 @@ def test_termination_unwinds_like_ctrl_c():
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_deferred_signal_is_raised_after_the_block(number):
-    done = []
+    steps = []
 
-    def asked_meanwhile() -> None:
+    def signal_while_deferred() -> None:
         with signals.deferred():
             with signals.deferred():
                 os.kill(os.getpid(), number)
-                done.append("inner")
-            done.append("outer")
-        done.append("after")
+                steps.append("inner")
+            steps.append("outer")
+        steps.append("after")
 
     with pytest.raises(KeyboardInterrupt):
-        asked_meanwhile()
-    assert done == ["inner", "outer"]
+        signal_while_deferred()
+    assert steps == ["inner", "outer"]
 
 
 def test_child_started_while_deferring_still_receives_signals():
     script = "import signal; print(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)"
     with signals.deferred():
-        told = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
-    assert told.stdout == b"True\n"
+        result = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
+    assert result.stdout == b"True\n"
 
 
 def test_block_without_a_signal_raises_nothing():

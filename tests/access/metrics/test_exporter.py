@@ -51,87 +51,89 @@ QUIET = {
 
 
 @contextlib.contextmanager
-def busy(at: Address, link: Link, server: str, folder: Path) -> Iterator[None]:
+def busy(at: Address, conn: Link, server: str, folder: Path) -> Iterator[None]:
     """Bring a server into a state in which as little as possible is 0."""
-    link.call_all([("SET", f"key:{number}", "x" * 2000) for number in range(5000)])
-    link.call_all([("SET", f"old:{number}", "x", "PX", 1) for number in range(20)])
-    link.call_all([("SET", f"new:{number}", "x", "EX", 1000) for number in range(30)])
-    wait_until(lambda: told(link, "stats")["expired_keys"] == "20", "the expiry")
+    conn.call_all([("SET", f"key:{number}", "x" * 2000) for number in range(5000)])
+    conn.call_all([("SET", f"old:{number}", "x", "PX", 1) for number in range(20)])
+    conn.call_all([("SET", f"new:{number}", "x", "EX", 1000) for number in range(30)])
+    wait_until(lambda: told(conn, "stats")["expired_keys"] == "20", "the expiry")
     with Link(Address(at.host, at.port, db=3)) as other:
         other.call_all([("SET", "a", "1"), ("SET", "b", "1", "EX", 2000)])
-    link.call_all(
+    conn.call_all(
         [("GET", "key:1"), ("GET", "nothing"), ("GET", "nothing"), ("LPUSH", "key:1", "x")]
     )
-    link.call_all([("NOSUCH",), ("GET",)])
-    evict(link)
-    wait_until(lambda: told(link, "server")["uptime_in_seconds"] != "0", "the first second")
-    link.call("BGREWRITEAOF")
-    wait_until(lambda: told(link, "persistence")["aof_rewrite_in_progress"] == "0", "the rewrite")
-    link.call("BGSAVE")
-    wait_until(lambda: told(link, "persistence")["rdb_bgsave_in_progress"] == "0", "the snapshot")
-    link.call("SET", "after", "the save")
-    reject_one(at, link)
-    link.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
+    conn.call_all([("NOSUCH",), ("GET",)])
+    evict(conn)
+    wait_until(lambda: told(conn, "server")["uptime_in_seconds"] != "0", "the first second")
+    conn.call("BGREWRITEAOF")
+    wait_until(lambda: told(conn, "persistence")["aof_rewrite_in_progress"] == "0", "the rewrite")
+    conn.call("BGSAVE")
+    wait_until(lambda: told(conn, "persistence")["rdb_bgsave_in_progress"] == "0", "the snapshot")
+    conn.call("SET", "after", "the save")
+    reject_one(at, conn)
+    conn.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
     with (
         start_server(folder, "--replicaof", f"{at.host} {at.port}", server=server),
         socket.create_connection((at.host, at.port)) as blocked,
     ):
         blocked.sendall(b"BLPOP nothing 0\r\n")
-        wait_until(lambda: told(link, "clients")["blocked_clients"] == "1", "a blocked client")
-        wait_until(lambda: "online" in told(link, "replication").get("slave0", ""), "the replica")
-        link.call("SET", "replicated", "1")
-        wait_until(lambda: told(link, "persistence")["aof_pending_bio_fsync"] == "0", "the fsync")
+        wait_until(lambda: told(conn, "clients")["blocked_clients"] == "1", "a blocked client")
+        wait_until(lambda: "online" in told(conn, "replication").get("slave0", ""), "the replica")
+        conn.call("SET", "replicated", "1")
+        wait_until(lambda: told(conn, "persistence")["aof_pending_bio_fsync"] == "0", "the fsync")
         yield
 
 
-def told(link: Link, section: str) -> dict[str, str]:
-    text = link.call("INFO", section)
+def told(conn: Link, section: str) -> dict[str, str]:
+    text = conn.call("INFO", section)
     assert isinstance(text, bytes)
     return replies.parse(text.decode())
 
 
-def evict(link: Link) -> None:
+def evict(conn: Link) -> None:
     """Let the server drop some keys, and put its limit back."""
-    used = int(told(link, "memory")["used_memory"])
-    link.call_all([
+    used = int(told(conn, "memory")["used_memory"])
+    conn.call_all([
         ("CONFIG", "SET", "maxmemory-policy", "allkeys-random"),
         ("CONFIG", "SET", "maxmemory", used - 500_000),
         ("SET", "one", "more"),
         ("CONFIG", "SET", "maxmemory", 600_000_000),
         ("CONFIG", "SET", "maxmemory-policy", "noeviction"),
     ])  # fmt: skip
-    assert int(told(link, "stats")["evicted_keys"]) > 0
+    assert int(told(conn, "stats")["evicted_keys"]) > 0
 
 
-def reject_one(at: Address, link: Link) -> None:
+def reject_one(at: Address, conn: Link) -> None:
     """Let the server turn one connection away."""
-    link.call("CONFIG", "SET", "maxclients", told(link, "clients")["connected_clients"])
+    conn.call("CONFIG", "SET", "maxclients", told(conn, "clients")["connected_clients"])
     with socket.create_connection((at.host, at.port)) as rejected:
         assert rejected.recv(100).startswith(b"-ERR max number of clients")
-    link.call("CONFIG", "SET", "maxclients", 5000)
+    conn.call("CONFIG", "SET", "maxclients", 5000)
 
 
 def differences(before: Scraped, ours: Scraped, after: Scraped) -> list[str]:
     """Name every value of ours that is not the exporter's, which was asked before and after."""
-    found = []
+    mismatches = []
     for (name, labels), value in ours.values.items():
         if name in OWN or name.startswith("bullmq_"):
             continue
         if (name, labels) not in after.values:
-            found.append(f"{name} {sorted(labels)} is not the exporter's")
+            mismatches.append(f"{name} {sorted(labels)} is not the exporter's")
             continue
-        known = [
-            one.values[name, labels] for one in (before, after) if (name, labels) in one.values
+        reference = [
+            snapshot.values[name, labels]
+            for snapshot in (before, after)
+            if (name, labels) in snapshot.values
         ]
-        least, most = min(known), max(known)
+        low, high = min(reference), max(reference)
         if name == "redis_connected_clients":  # theirs is one of them
-            least, most = least - 1, most - 1
+            low, high = low - 1, high - 1
         if name == "redis_start_time_seconds":  # the difference of two times cut to seconds
-            least, most = least - 1, most + 1
-        margin = NEAR.get(name, 0) * most
-        if not least - margin <= value <= most + margin:
-            found.append(f"{name} {sorted(labels)} is {value}, of the exporter {known}")
-    return found
+            low, high = low - 1, high + 1
+        margin = NEAR.get(name, 0) * high
+        if not low - margin <= value <= high + margin:
+            mismatches.append(f"{name} {sorted(labels)} is {value}, of the exporter {reference}")
+    return mismatches
 
 
 @pytest.mark.slow
@@ -140,49 +142,53 @@ def differences(before: Scraped, ours: Scraped, after: Scraped) -> list[str]:
 def test_values_match_redis_exporter(server_path, tmp_path):
     with (
         running("--ephemeral", "--server", server_path) as up,
-        Link(address.parse(up.url)) as link,
+        Link(address.parse(up.url)) as conn,
         exporter(up.url) as url,
-        busy(address.parse(up.url), link, server_path, tmp_path / "replica"),
+        busy(address.parse(up.url), conn, server_path, tmp_path / "replica"),
     ):
         scrape(up.ready["metrics"])  # so that both have sent each of their commands once
         # A gauge such as aof_pending_bio_fsync can rise and fall between the exporter's scrapes.
         # A value that we get wrong differs each time.
         for _attempt in range(5):
             before = scrape(url)
-            wait_until(lambda: b"redis_exporter" not in client_list(link), "the exporter to leave")
+            wait_until(lambda: b"redis_exporter" not in client_list(conn), "the exporter to leave")
             ours = scrape(up.ready["metrics"])
             after = scrape(url)
             if not differences(before, ours, after):
                 break
     assert differences(before, ours, after) == []
-    single = {one.metric.name for one in metrics_server.FIELDS}
+    single = {field.metric.name for field in metrics_server.FIELDS}
     still = {name for name in single if ours.value(name) <= 0}
     assert still <= QUIET, "nothing is shown by a 0 that is a 0 everywhere"
     served = {name for name, _labels in ours.values}
-    of_the_search = {samples.LEFT_OUT.name, samples.SEARCHED.name, samples.UNSEARCHED.name}
-    assert served == {one.name for one in metrics_server.METRICS} | of_the_search
-    for name in served - of_the_search:
+    search_metrics = {samples.LEFT_OUT.name, samples.SEARCHED.name, samples.UNSEARCHED.name}
+    assert served == {metric.name for metric in metrics_server.METRICS} | search_metrics
+    for name in served - search_metrics:
         assert ours.kinds[name] == after.kinds[name], name
         if name != metrics_server.SCRAPE_ERROR.name:
-            assert before.labelled(name) <= ours.labelled(name) <= after.labelled(name), name
-    assert {dict(labels)["err"] for labels in ours.labelled("redis_errors_total")} >= {
+            assert (
+                before.get_label_sets(name)
+                <= ours.get_label_sets(name)
+                <= after.get_label_sets(name)
+            ), name
+    assert {dict(labels)["err"] for labels in ours.get_label_sets("redis_errors_total")} >= {
         "ERR", "WRONGTYPE",
     }  # fmt: skip
 
 
-def client_list(link: Link) -> bytes:
-    reply = link.call("CLIENT", "LIST")
+def client_list(conn: Link) -> bytes:
+    reply = conn.call("CLIENT", "LIST")
     assert isinstance(reply, bytes)
     return reply
 
 
 def test_reports_differing_value():
     name = ("redis_db_keys", frozenset({("db", "db0")}))
-    one, two = Scraped({}, {name: 1}), Scraped({}, {name: 2})
-    assert differences(one, one, one) == []
-    assert differences(one, two, one) == [
+    first, second = Scraped({}, {name: 1}), Scraped({}, {name: 2})
+    assert differences(first, first, first) == []
+    assert differences(first, second, first) == [
         "redis_db_keys [('db', 'db0')] is 2, of the exporter [1, 1]"
     ]
-    assert differences(one, one, Scraped({}, {})) == [
+    assert differences(first, first, Scraped({}, {})) == [
         "redis_db_keys [('db', 'db0')] is not the exporter's"
     ]

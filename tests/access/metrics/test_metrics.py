@@ -44,18 +44,18 @@ def test_each_scrape_queries_the_server(server):
 @pytest.mark.tier("embedded")
 def test_supports_head_requests():
     with running("--ephemeral", "--server", "embedded") as up:
-        place = up.ready["metrics"].removeprefix("http://").removesuffix("/metrics")
-        with closing(http.client.HTTPConnection(place)) as connection:
+        netloc = up.ready["metrics"].removeprefix("http://").removesuffix("/metrics")
+        with closing(http.client.HTTPConnection(netloc)) as connection:
             connection.request("HEAD", "/metrics")
             reply = connection.getresponse()
             assert (reply.status, reply.read()) == (200, b"")
             assert reply.headers["Content-Type"].startswith("text/plain; version=0.0.4")
             assert int(reply.headers["Content-Length"]) > 1000
         for method in ("GET", "HEAD"):
-            asked = urllib.request.Request(f"http://{place}/", method=method)
-            with pytest.raises(urllib.error.HTTPError, match="404") as raised:
-                urllib.request.urlopen(asked)
-            raised.value.close()
+            request = urllib.request.Request(f"http://{netloc}/", method=method)
+            with pytest.raises(urllib.error.HTTPError, match="404") as exc_info:
+                urllib.request.urlopen(request)
+            exc_info.value.close()
 
 
 @pytest.mark.parametrize(
@@ -68,8 +68,8 @@ def test_supports_head_requests():
 )  # fmt: skip
 def test_rejects_dns_rebinding(host, is_ours):
     with endpoint(Address(LOOPBACK, 1)) as url:
-        place = url.removeprefix("http://").removesuffix("/metrics")
-        with closing(http.client.HTTPConnection(place)) as connection:
+        netloc = url.removeprefix("http://").removesuffix("/metrics")
+        with closing(http.client.HTTPConnection(netloc)) as connection:
             connection.request("GET", "/metrics", headers={"Host": host})
             assert (connection.getresponse().status == 200) == is_ours
 
@@ -115,12 +115,12 @@ def test_restart_between_scrapes_is_not_reported_as_down(tmp_path):
 def test_password_is_used_and_never_shown(tmp_path):
     with start_server(tmp_path / "data") as server:
         server.call("CONFIG", "SET", "requirepass", "a-secret")
-        at = Address(LOOPBACK, server.port)
+        address = Address(LOOPBACK, server.port)
         with endpoint(Address(LOOPBACK, server.port, password="a-secret")) as url:
             assert scrape(url).value("redis_up") == 1
             with urllib.request.urlopen(url) as reply:
                 assert b"a-secret" not in reply.read()
-        for wrong in (at, Address(LOOPBACK, server.port, password="not-it")):
+        for wrong in (address, Address(LOOPBACK, server.port, password="not-it")):
             with endpoint(wrong) as url:
                 down = scrape(url)
             assert down.value("redis_up") == 0
@@ -137,10 +137,10 @@ def test_omits_metrics_denied_by_acl(may, up, databases, error, tmp_path):
         server.call("ACL", "SETUSER", "scraper", "on", ">a-secret", "~*", *may.split())
         address = Address(LOOPBACK, server.port, username="scraper", password="a-secret")
         with endpoint(address) as url:
-            found = scrape(url)
-    assert found.value("redis_up") == up
-    assert len(found.labelled("redis_db_keys")) == databases
-    assert found.value("redis_exporter_last_scrape_error", err=error) == (not up)
+            metrics = scrape(url)
+    assert metrics.value("redis_up") == up
+    assert len(metrics.get_label_sets("redis_db_keys")) == databases
+    assert metrics.value("redis_exporter_last_scrape_error", err=error) == (not up)
 
 
 @pytest.mark.tier("embedded")

@@ -25,11 +25,11 @@ INFO = (
 
 
 def told(samples):
-    return {(one.metric.name, *one.labels): one.value for one in samples}
+    return {(sample.metric.name, *sample.labels): sample.value for sample in samples}
 
 
 def test_uses_redis_exporter_metric_names():
-    found = told(server.samples(replies.parse(INFO), databases=4))
+    values = told(server.samples(replies.parse(INFO), databases=4))
     expected = {
         ("redis_up",): 1,
         ("redis_uptime_in_seconds",): 41,
@@ -48,14 +48,14 @@ def test_uses_redis_exporter_metric_names():
         ("redis_commands_failed_calls_total", "client|list"): 1,
         ("redis_errors_total", "OOM"): 7,
     }
-    assert found | expected == found
-    assert ("redis_connected_clients",) not in found, "a field that the server leaves out"
-    assert ("redis_db_avg_ttl_seconds", "db0") not in found
-    assert ("redis_db_keys", "db4") not in found
+    assert values | expected == values
+    assert ("redis_connected_clients",) not in values, "a field that the server leaves out"
+    assert ("redis_db_avg_ttl_seconds", "db0") not in values
+    assert ("redis_db_keys", "db4") not in values
 
 
 def test_metric_names_are_unique():
-    names = [one.name for one in (*server.METRICS, *metrics_samples.QUEUE_METRICS)]
+    names = [metric.name for metric in (*server.METRICS, *metrics_samples.QUEUE_METRICS)]
     assert len(set(names)) == len(names)
 
 
@@ -66,8 +66,8 @@ MAILS = QueueFigures(
 
 
 def test_reports_queue_jobs_by_state():
-    found = told(metrics_samples.queue_samples([MAILS], 3500, left_out=7, is_searched=True))
-    assert found == {
+    values = told(metrics_samples.queue_samples([MAILS], 3500, left_out=7, is_searched=True))
+    assert values == {
         ("bullmq_job_count", "bull", "mails", "active"): 4,
         ("bullmq_job_count", "bull", "mails", "waiting"): 2,
         ("bullmq_queue_paused", "bull", "mails"): 1,
@@ -87,8 +87,8 @@ def test_reports_busiest_queues_when_over_the_limit():
         MAILS._replace(queue=Queue("bull", str(number)), counts={"completed": 99}, failed=0)
         for number in range(MOST_QUEUES)
     ]
-    found = metrics_samples.chosen([*idle, MAILS])
-    assert (len(found), MAILS in found) == (MOST_QUEUES, True)
+    selected = metrics_samples.chosen([*idle, MAILS])
+    assert (len(selected), MAILS in selected) == (MOST_QUEUES, True)
 
 
 TEXT = strategies.text(strategies.characters(codec="utf-8"))
@@ -111,8 +111,8 @@ def test_prometheus_parser_reads_the_output(value, labels, meaning):
 
 
 def test_samples_are_grouped_under_one_header():
-    one, other = Metric("one", "counter", "1.", ("l",)), Metric("other", "gauge", "2.")
-    assert exposition([one(1, "a"), other(0.5), one(2, "b")]) == (
+    counter, gauge = Metric("one", "counter", "1.", ("l",)), Metric("other", "gauge", "2.")
+    assert exposition([counter(1, "a"), gauge(0.5), counter(2, "b")]) == (
         b'# HELP one 1.\n# TYPE one counter\none{l="a"} 1\none{l="b"} 2\n'
         b"# HELP other 2.\n# TYPE other gauge\nother 0.5\n"
     )

@@ -100,12 +100,12 @@ def exported_by_node(url: str, name: str, folder: Path) -> Scraped:
     (folder / "node_modules").symlink_to(packages)
     (folder / "fill.mjs").write_text(IN_NODE)
     port = str(address.parse(url).port)
-    told = subprocess.run(
+    result = subprocess.run(
         [tiers.program("node"), "fill.mjs", port, name], cwd=folder, capture_output=True, text=True,
         check=False,
     )  # fmt: skip
-    assert told.returncode == 0, told.stderr
-    return read(json.loads(told.stdout) + "\n")
+    assert result.returncode == 0, result.stderr
+    return read(json.loads(result.stdout) + "\n")
 
 
 @pytest.mark.slow
@@ -181,7 +181,9 @@ def test_tolerates_queue_keys_of_the_wrong_type(tmp_path):
     assert ours.states(**MAILS) == {
         "active": 0, "completed": 0, "failed": 1, "prioritized": 0, "waiting-children": 0,
     }  # fmt: skip
-    assert {dict(labels)["queue"] for labels in ours.labelled("bullmq_job_count")} == {"mails"}
+    assert {dict(labels)["queue"] for labels in ours.get_label_sets("bullmq_job_count")} == {
+        "mails"
+    }
 
 
 @pytest.mark.tier("embedded")
@@ -240,7 +242,9 @@ def test_omits_the_test_queue_of_verify():
         up.cli("HSET", "sturdis:verify:5f1c:probe:meta", "version", "bullmq:6.7.0")
         up.cli("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
         ours = scrape(up.ready["metrics"])
-    assert {dict(labels)["queue"] for labels in ours.labelled("bullmq_job_count")} == {"mails"}
+    assert {dict(labels)["queue"] for labels in ours.get_label_sets("bullmq_job_count")} == {
+        "mails"
+    }
 
 
 @pytest.mark.slow
@@ -253,7 +257,7 @@ def test_queues_beyond_the_limit_are_counted_and_not_hidden(tmp_path):
         wait_until(lambda: scraped(reader).value("bullmq_queues_searched") == 1, "the search")
         ours = scraped(reader)
     assert ours.value("bullmq_queues_left_out") == 2
-    assert len(ours.labelled("bullmq_queue_paused")) == samples.MOST_QUEUES
+    assert len(ours.get_label_sets("bullmq_queue_paused")) == samples.MOST_QUEUES
 
 
 def test_keys_that_the_search_does_not_cover_are_counted(tmp_path):

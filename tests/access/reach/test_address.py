@@ -72,9 +72,9 @@ def test_parses_addresses(text, address):
     ],
 )  # fmt: skip
 def test_rejects_invalid_addresses(text):
-    with pytest.raises(UsageError) as refusal:
+    with pytest.raises(UsageError) as exc_info:
         addresses.parse(text)
-    assert refusal.value.code == "usage.address"
+    assert exc_info.value.code == "usage.address"
 
 
 @pytest.mark.parametrize(
@@ -95,10 +95,10 @@ def test_rejects_invalid_addresses(text):
     ],
 )
 def test_a_refusal_names_the_cause_and_the_origin(text, cause):
-    with pytest.raises(UsageError) as refusal:
+    with pytest.raises(UsageError) as exc_info:
         addresses.parse(text, origin="REDIS_URL")
-    assert refusal.value.what.startswith("REDIS_URL ")
-    assert cause in refusal.value.why
+    assert exc_info.value.what.startswith("REDIS_URL ")
+    assert cause in exc_info.value.why
 
 
 def test_lone_userinfo_is_masked_until_known_to_be_the_user():
@@ -106,8 +106,8 @@ def test_lone_userinfo_is_masked_until_known_to_be_the_user():
     assert (address.username, address.lone_user) == ("word", True)
     assert "word@" not in str(address)
     assert "'word'" not in repr(address)
-    assert str(address.with_lone_word_as_user()) == "redis://word@h:6379"
-    assert address.with_lone_word_as_password() == Address("h", password="word")
+    assert str(address.with_userinfo_as_username()) == "redis://word@h:6379"
+    assert address.with_userinfo_as_password() == Address("h", password="word")
     for text in ("redis://app:pw@h", "redis://app@h?password=pw", "redis://h?username=app"):
         assert not addresses.parse(text).lone_user
 
@@ -137,9 +137,9 @@ def test_host_and_port_variables_make_an_address(host, port, url):
 
 @pytest.mark.parametrize(("host", "port", "name"), [("h", "x", "PORT"), ("a b", "1", "HOST")])
 def test_error_names_the_invalid_host_or_port(host, port, name):
-    with pytest.raises(UsageError) as refusal:
+    with pytest.raises(UsageError) as exc_info:
         addresses.from_host_and_port(host, port)
-    assert refusal.value.what.startswith(f"REDIS_{name} ")
+    assert exc_info.value.what.startswith(f"REDIS_{name} ")
 
 
 def test_formatted_address_hides_its_password():
@@ -147,10 +147,10 @@ def test_formatted_address_hides_its_password():
         address = addresses.parse(text)
         assert address.password == "s3cr3t"
         assert "s3cr3t" not in str(address) + repr(address)
-        with pytest.raises(UsageError) as refusal:
+        with pytest.raises(UsageError) as exc_info:
             addresses.parse(f"{text}#x")
-        told = refusal.value
-        assert "s3cr3t" not in told.what + told.why + told.do
+        error = exc_info.value
+        assert "s3cr3t" not in error.what + error.why + error.do
 
 
 def test_anonymous_address_keeps_the_endpoint():
@@ -216,14 +216,14 @@ def test_no_message_shows_the_password_of_a_mistyped_address(scheme, form, passw
     typed = scheme + form.format(password)
     try:
         address = addresses.parse(typed)
-        shown = f"{address} {address!r}"
+        output = f"{address} {address!r}"
     except UsageError as error:
-        shown = error.what + error.why + error.do
-    shown += addresses.without_passwords(message.format(typed), typed=[typed])  # as cli/main.py
+        output = error.what + error.why + error.do
+    output += addresses.without_passwords(message.format(typed), typed=[typed])  # as cli/main.py
     if "/" in scheme:  # otherwise a slash in the password can pass for the end of a scheme
-        shown += addresses.without_passwords(message.format(typed))
-    assert "zq" not in shown.lower()
-    assert "xj" not in shown.lower()
+        output += addresses.without_passwords(message.format(typed))
+    assert "zq" not in output.lower()
+    assert "xj" not in output.lower()
 
 
 @pytest.mark.parametrize(
@@ -264,6 +264,6 @@ def test_a_suggested_command_keeps_its_user():
 @given(st.text(max_size=8), PASSWORDS, st.sampled_from(["@h", "@h:6379/0", "@/r.sock"]))
 def test_a_typed_word_is_masked_whatever_precedes_its_password(before, password, place):
     word = before + password + place
-    shown = addresses.without_passwords(f"argument ({word}), command {word!r}", typed=[word])
-    assert "Zq" not in shown
-    assert "Xj" not in shown
+    output = addresses.without_passwords(f"argument ({word}), command {word!r}", typed=[word])
+    assert "Zq" not in output
+    assert "Xj" not in output

@@ -77,14 +77,16 @@ def project(tmp_path_factory):
     """A site whose `.env` has a wrong password, so that each command ends at its login."""
     folder = tmp_path_factory.mktemp("project")
     with ExitStack() as stack:
-        site = Exports(folder, stack)
-        site.plant("mails", 1)
-        site.export()
+        backup_env = Exports(folder, stack)
+        backup_env.plant("mails", 1)
+        backup_env.export()
         (folder / "kept/appendonlydir").mkdir(parents=True)
         (folder / "node_modules").symlink_to(SUPPORT.parent / "bullmq/node_modules")
-        sturdis("queues", "export", site.url, "--output", "jobs", cwd=folder)
-        (folder / ".env").write_text(f"REDIS_URL={site.url.replace('//', '//app:hunter22@')}\n")
-        yield site
+        sturdis("queues", "export", backup_env.url, "--output", "jobs", cwd=folder)
+        (folder / ".env").write_text(
+            f"REDIS_URL={backup_env.url.replace('//', '//app:hunter22@')}\n"
+        )
+        yield backup_env
 
 
 @pytest.mark.pure
@@ -100,9 +102,9 @@ def test_every_command_with_a_target_is_classified():
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("line", READING)
 def test_reading_command_says_once_that_it_uses_the_file(project, line):
-    answer = sturdis(*line.split(), cwd=project.folder)
-    assert answer.stderr.count(f":{project.server.port} from REDIS_URL in .env") == 1
-    assert "hunter22" not in answer.stdout + answer.stderr
+    result = sturdis(*line.split(), cwd=project.folder)
+    assert result.stderr.count(f":{project.server.port} from REDIS_URL in .env") == 1
+    assert "hunter22" not in result.stdout + result.stderr
 
 
 @pytest.mark.slow
@@ -110,16 +112,16 @@ def test_reading_command_says_once_that_it_uses_the_file(project, line):
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("line", CHANGING)
 def test_changing_command_only_mentions_the_file(project, line):
-    answer = sturdis(*line.split(), cwd=project.folder)
-    assert "does not use the address in .env" in answer.stderr
+    result = sturdis(*line.split(), cwd=project.folder)
+    assert "does not use the address in .env" in result.stderr
 
 
 @pytest.mark.tier("embedded")
 def test_library_ignores_the_file_and_variables_win(project):
     with chdir(project.folder), pytest.raises(TargetError):
         locate(None, reads_only=True)
-    answer = sturdis("queues", cwd=project.folder, env={**os.environ, "REDIS_URL": project.url})
-    assert (answer.returncode, ".env" in answer.stderr) == (0, False)
+    result = sturdis("queues", cwd=project.folder, env={**os.environ, "REDIS_URL": project.url})
+    assert (result.returncode, ".env" in result.stderr) == (0, False)
 
 
 @pytest.mark.tier("embedded")
@@ -130,9 +132,9 @@ def test_host_comes_with_its_login_and_database(tmp_path):
             f"REDIS_HOST=127.0.0.1\nREDIS_PORT={server.port}\nREDIS_DB=2\n"
             "REDIS_USERNAME=app\nREDIS_PASSWORD=hunter22\n"
         )
-        answer = sturdis("verify", cwd=tmp_path, env={**os.environ, "REDIS_TLS": "true"})
-    assert f"redis://app@127.0.0.1:{server.port}/2 --password-file -" in answer.stdout
-    assert "hunter22" not in answer.stdout + answer.stderr
+        result = sturdis("verify", cwd=tmp_path, env={**os.environ, "REDIS_TLS": "true"})
+    assert f"redis://app@127.0.0.1:{server.port}/2 --password-file -" in result.stdout
+    assert "hunter22" not in result.stdout + result.stderr
 
 
 @pytest.mark.slow
@@ -140,10 +142,10 @@ def test_host_comes_with_its_login_and_database(tmp_path):
 def test_only_a_named_server_is_evidence_about_a_log(tmp_path):
     def examine(log, **variables):
         (tmp_path / "log").write_text(log)
-        answer = sturdis(
+        result = sturdis(
             "doctor", "--logs", "log", "--json", cwd=tmp_path, env=os.environ | variables
         )
-        return answer.returncode, json.loads(answer.stdout)["findings"]
+        return result.returncode, json.loads(result.stdout)["findings"]
 
     full = "ReplyError: OOM command not allowed when used memory > 'maxmemory'.\n"
     status, (alone,) = examine(full)
@@ -158,9 +160,9 @@ def test_only_a_named_server_is_evidence_about_a_log(tmp_path):
 def test_bad_address_does_not_hide_the_log(tmp_path):
     (tmp_path / ".env").write_text("REDIS_URL=http://:hunter22@127.0.0.1\n")
     (tmp_path / "log").write_text("ReplyError: NOAUTH Authentication required.\n")
-    refused = sturdis("doctor", cwd=tmp_path)
-    assert ".env: " in refused.stderr
-    assert "REDIS_URL" in refused.stderr
-    assert "hunter22" not in refused.stderr
-    assert refused.returncode == 2
+    result = sturdis("doctor", cwd=tmp_path)
+    assert ".env: " in result.stderr
+    assert "REDIS_URL" in result.stderr
+    assert "hunter22" not in result.stderr
+    assert result.returncode == 2
     assert sturdis("doctor", "--logs", "log", cwd=tmp_path).returncode == 1

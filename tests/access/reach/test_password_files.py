@@ -27,6 +27,6 @@ def test_a_binary_password_may_begin_like_a_byte_order_mark(tmp_path):
 
 
 def test_a_file_with_only_a_mark_and_blank_lines_is_empty(tmp_path):
-    with pytest.raises(AccessError) as refusal:
+    with pytest.raises(AccessError) as exc_info:
         read(tmp_path, b"\xef\xbb\xbf\r\n\n")
-    assert refusal.value.why == "it is empty"
+    assert exc_info.value.why == "it is empty"

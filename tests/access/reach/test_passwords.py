@@ -18,7 +18,7 @@ SECRET = "s3cr3t ü"
 
 
 @pytest.fixture(scope="module")
-def closed(tmp_path_factory) -> Iterator[str]:
+def protected_url(tmp_path_factory) -> Iterator[str]:
     """A server that demands a password: `redis://…`."""
     folder = tmp_path_factory.mktemp("closed")
     with start_server(folder, "--requirepass", SECRET, ready="") as server:
@@ -33,21 +33,23 @@ def password_file(folder: Path, content: bytes, mode: int = 0o600) -> str:
 
 
 def ping(url: str, *options: str) -> subprocess.CompletedProcess[str]:
-    answer = sturdis("cli", "--target", url, *options, "ping")
-    assert SECRET not in answer.stdout + answer.stderr
-    return answer
+    result = sturdis("cli", "--target", url, *options, "ping")
+    assert SECRET not in result.stdout + result.stderr
+    return result
 
 
 @pytest.mark.parametrize("end", ["", "\n", "\r\n\r\n"])
-def test_password_file_may_end_in_a_newline(closed, tmp_path, end):
+def test_password_file_may_end_in_a_newline(protected_url, tmp_path, end):
     path = password_file(tmp_path, f"{SECRET}{end}".encode())
-    answer = ping(closed, "--password-file", path)
-    assert (answer.stdout, answer.stderr) == ("PONG\n", "")
+    result = ping(protected_url, "--password-file", path)
+    assert (result.stdout, result.stderr) == ("PONG\n", "")
 
 
-def test_a_space_at_the_end_is_part_of_the_password(closed, tmp_path):
-    answer = ping(closed, "--password-file", password_file(tmp_path, f"{SECRET} \n".encode()))
-    assert (answer.returncode, error_code(answer)) == (14, "access.denied")
+def test_a_space_at_the_end_is_part_of_the_password(protected_url, tmp_path):
+    result = ping(
+        protected_url, "--password-file", password_file(tmp_path, f"{SECRET} \n".encode())
+    )
+    assert (result.returncode, error_code(result)) == (14, "access.denied")
 
 
 def test_a_password_need_not_be_utf8(tmp_path):
@@ -56,21 +58,21 @@ def test_a_password_need_not_be_utf8(tmp_path):
         server.call("ACL", "SETUSER", "raw", "on", "~*", "&*", "+@all", b">\xff\xfe")
         url = f"redis://raw@127.0.0.1:{server.port}"
         assert ping(url, "--password-file", path).stdout == "PONG\n"
-        answer = sturdis("verify", "-v", "--write", url, "--password-file", path)
-        assert "pass[bullmq.job]" in answer.stdout
+        result = sturdis("verify", "-v", "--write", url, "--password-file", path)
+        assert "pass[bullmq.job]" in result.stdout
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["-", "/dev/stdin"])
-def test_a_password_comes_through_a_pipe(closed, path):
-    command = [*STURDIS, "cli", "--target", closed, "--password-file", path, "ping"]
-    answer = subprocess.run(command, input=SECRET, capture_output=True, text=True, check=True)
-    assert (answer.stdout, answer.stderr) == ("PONG\n", "")
+def test_a_password_comes_through_a_pipe(protected_url, path):
+    command = [*STURDIS, "cli", "--target", protected_url, "--password-file", path, "ping"]
+    result = subprocess.run(command, input=SECRET, capture_output=True, text=True, check=True)
+    assert (result.stdout, result.stderr) == ("PONG\n", "")
 
 
-def test_password_prompt_does_not_echo(closed):
+def test_password_prompt_does_not_echo(protected_url):
     leader, follower = pty.openpty()
-    command = [*STURDIS, "cli", "--target", closed, "--password-file", "-", "ping"]
+    command = [*STURDIS, "cli", "--target", protected_url, "--password-file", "-", "ping"]
     with subprocess.Popen(
         with_controlling_terminal(command),
         stdin=follower,
@@ -78,37 +80,37 @@ def test_password_prompt_does_not_echo(closed):
         stderr=follower,
         text=True,
     ) as process:
-        shown = b""
-        while not shown.endswith(b"Password: "):
-            shown += os.read(leader, 100)
+        output = b""
+        while not output.endswith(b"Password: "):
+            output += os.read(leader, 100)
         os.write(leader, f"{SECRET}\n".encode())
         os.close(follower)
-        shown += read_until_closed(leader)
+        output += read_until_closed(leader)
         assert process.communicate()[0] == "PONG\n"
-    assert shown.decode().split() == ["Password:"]
+    assert output.decode().split() == ["Password:"]
     os.close(leader)
 
 
-def test_warns_of_world_readable_password_file(closed, tmp_path):
+def test_warns_of_world_readable_password_file(protected_url, tmp_path):
     path = password_file(tmp_path, SECRET.encode(), mode=0o644)
-    answer = ping(closed, "--password-file", path)
-    assert answer.stdout == "PONG\n"
-    assert answer.stderr.startswith("warning: other users of this machine can read")
-    assert path in answer.stderr
+    result = ping(protected_url, "--password-file", path)
+    assert result.stdout == "PONG\n"
+    assert result.stderr.startswith("warning: other users of this machine can read")
+    assert path in result.stderr
 
 
-def test_password_in_the_address_works_with_a_warning(closed):
-    answer = ping(closed.replace("//", "//:s3cr3t%20%C3%BC@"))
-    assert answer.stdout == "PONG\n"
-    assert answer.stderr.startswith(
+def test_password_in_the_address_works_with_a_warning(protected_url):
+    result = ping(protected_url.replace("//", "//:s3cr3t%20%C3%BC@"))
+    assert result.stdout == "PONG\n"
+    assert result.stderr.startswith(
         "warning: other users of this machine can see the password in the process list"
     )
-    environ = {**os.environ, "STURDIS_TARGET": closed.replace("//", "//:s3cr3t%20%C3%BC@")}
+    environ = {**os.environ, "STURDIS_TARGET": protected_url.replace("//", "//:s3cr3t%20%C3%BC@")}
     quiet = sturdis("cli", "ping", env=environ)
     assert (quiet.stdout, quiet.stderr) == ("PONG\n", "")
 
 
-def test_rejects_empty_password_file(closed, tmp_path):
+def test_rejects_empty_password_file(protected_url, tmp_path):
     for path in (
         str(tmp_path / "missing"),
         str(tmp_path),
@@ -116,23 +118,23 @@ def test_rejects_empty_password_file(closed, tmp_path):
         "/dev/zero",
         "",
     ):
-        answer = ping(closed, "--password-file", path)
-        assert (answer.returncode, error_code(answer)) == (14, "access.unreadable"), path
+        result = ping(protected_url, "--password-file", path)
+        assert (result.returncode, error_code(result)) == (14, "access.unreadable"), path
 
 
-def test_rejects_two_passwords(closed, tmp_path):
+def test_rejects_two_passwords(protected_url, tmp_path):
     path = password_file(tmp_path, SECRET.encode())
-    answer = ping(closed.replace("//", "//:x@"), "--password-file", path)
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
+    result = ping(protected_url.replace("//", "//:x@"), "--password-file", path)
+    assert (result.returncode, error_code(result)) == (2, "usage")
 
 
-def test_suggested_commands_prompt_for_the_password_again(closed, tmp_path):
+def test_suggested_commands_prompt_for_the_password_again(protected_url, tmp_path):
     path = password_file(tmp_path, SECRET.encode())
-    asked = sturdis("verify", closed.replace("//", "//:s3cr3t%20%C3%BC@")).stdout
-    assert f" sturdis cli {closed} --password-file - config set " in asked
-    read = sturdis("verify", closed, "--password-file", path).stdout
+    prompt_output = sturdis("verify", protected_url.replace("//", "//:s3cr3t%20%C3%BC@")).stdout
+    assert f" sturdis cli {protected_url} --password-file - config set " in prompt_output
+    read = sturdis("verify", protected_url, "--password-file", path).stdout
     assert f"--password-file '{path}' config set " in read
-    assert SECRET not in asked + read
+    assert SECRET not in prompt_output + read
 
 
 @pytest.mark.slow
@@ -140,8 +142,8 @@ def test_suggested_commands_prompt_for_the_password_again(closed, tmp_path):
 @pytest.mark.parametrize("address", ["redis://:s3/cr@et@h", "unix://app:s3/cr@et@/r.sock"])
 def test_a_mistyped_command_is_not_repeated_with_its_password(verb, address):
     for json in ((), ("--json",)) if verb else ((),):
-        answer = sturdis(*verb[:1], *json, *verb[1:], address)
-        told = answer.stdout + answer.stderr
-        assert answer.returncode, told
-        assert "…@" in told or "\\u2026@" in told
-        assert "s3/cr" not in told
+        result = sturdis(*verb[:1], *json, *verb[1:], address)
+        output = result.stdout + result.stderr
+        assert result.returncode, output
+        assert "…@" in output or "\\u2026@" in output
+        assert "s3/cr" not in output

@@ -32,7 +32,7 @@ SETTINGS = ("--appendonly", "yes", *archives.SETTINGS)
 PLACEHOLDER = re.compile(r" (?:ADDRESS|DIR|FILE|QUEUE|STORE|TARGET)\b")
 
 
-def site(folder, words, home, **environ):
+def target_env(folder, words, home, **environ):
     return Site(words, {QUEUE: home}, os.environ | environ, folder)
 
 
@@ -42,7 +42,7 @@ def with_user(folder):
         server.call("ACL", "SETUSER", "keeper", "on", ">its own", "~*", "&*", "+@all")
         server.call("CONFIG", "SET", "requirepass", "another")
         home = Address(LOOPBACK, server.port, username="keeper", password="its own")
-        yield site(folder, [str(home)], home, REDISCLI_AUTH="its own")
+        yield target_env(folder, [str(home)], home, REDISCLI_AUTH="its own")
 
 
 @contextlib.contextmanager
@@ -50,7 +50,7 @@ def with_password_file(folder):
     file = folder / "pass word"
     file.write_text("its own")
     with with_user(folder) as user:
-        yield site(folder, [*user.words, "--password-file", str(file)], user.homes[QUEUE])
+        yield target_env(folder, [*user.words, "--password-file", str(file)], user.homes[QUEUE])
 
 
 @contextlib.contextmanager
@@ -59,8 +59,8 @@ def with_client_certificate(folder):
     files, (cert, key) = (authority.certificate(name, name) for name in ("jobs", "client"))
     with start_tls_server(folder / "data", authority, files, *SETTINGS, clients="yes") as server:
         options = ("--tls-ca", authority.ca, "--tls-cert", cert, "--tls-key", key)
-        words = [server.url, *options, "--tls-server-name", "jobs"]
-        yield site(folder, words, Address(LOOPBACK, server.plain_port))
+        args = [server.url, *options, "--tls-server-name", "jobs"]
+        yield target_env(folder, args, Address(LOOPBACK, server.plain_port))
 
 
 @contextlib.contextmanager
@@ -68,14 +68,16 @@ def with_untrusted_certificate(folder):
     authority = Authority(folder / "authority")
     files = authority.certificate("jobs", "jobs")
     with start_tls_server(folder / "data", authority, files, *SETTINGS) as server:
-        yield site(folder, [server.url, "--tls-insecure"], Address(LOOPBACK, server.plain_port))
+        yield target_env(
+            folder, [server.url, "--tls-insecure"], Address(LOOPBACK, server.plain_port)
+        )
 
 
 @contextlib.contextmanager
 def with_database(folder):
     with start_server(folder / "data", *SETTINGS) as server:
         home = Address(LOOPBACK, server.port, db=3)
-        yield site(folder, [str(home)], home)
+        yield target_env(folder, [str(home)], home)
 
 
 @contextlib.contextmanager
@@ -85,8 +87,8 @@ def with_sentinel(folder):
         start_server(folder / "cache") as cache,
         sentinel(folder / "sentinel", jobs=server.port, cache=cache.port) as watching,
     ):
-        words = [f"redis://{LOOPBACK}:{watching.port}", "--master-name", "jobs"]
-        yield site(folder, words, Address(LOOPBACK, server.port))
+        args = [f"redis://{LOOPBACK}:{watching.port}", "--master-name", "jobs"]
+        yield target_env(folder, args, Address(LOOPBACK, server.port))
 
 
 @contextlib.contextmanager
@@ -94,7 +96,7 @@ def with_redis_cluster(folder):
     with clustered(folder, binaries.find_embedded()) as nodes:
         home = owner(nodes, QUEUE)
         entry = next(node for node in nodes if node is not home)
-        yield site(folder, [f"redis://{LOOPBACK}:{entry.port}"], Address(LOOPBACK, home.port))
+        yield target_env(folder, [f"redis://{LOOPBACK}:{entry.port}"], Address(LOOPBACK, home.port))
 
 
 TLS = pytest.mark.tier("redis-server")
@@ -111,8 +113,8 @@ ARCHIVED = [
 
 
 def add_jobs(target):
-    with Link(target.homes[QUEUE]) as link:
-        link.call_all(waiting(QUEUE, JOBS))
+    with Link(target.homes[QUEUE]) as conn:
+        conn.call_all(waiting(QUEUE, JOBS))
 
 
 def printed_commands(output):
@@ -126,12 +128,12 @@ def printed_restore(output):
     return restores[0]
 
 
-def run(target, *words):
+def run(target, *args):
     """Run a command, agree if it asks, and return all that it printed."""
-    done = sturdis(*words, env=target.environ, cwd=target.folder)
-    if "error[usage.not_agreed]" in done.stderr:
-        done = sturdis(*words, "--yes", env=target.environ, cwd=target.folder)
-    return done.stdout + done.stderr
+    result = sturdis(*args, env=target.environ, cwd=target.folder)
+    if "error[usage.not_agreed]" in result.stderr:
+        result = sturdis(*args, "--yes", env=target.environ, cwd=target.folder)
+    return result.stdout + result.stderr
 
 
 def type_in(target, command):
@@ -187,12 +189,12 @@ def test_commands_of_findings_results_and_errors_run(kind, tmp_path):
         everything = ("--state", "waiting", "--export", "removed.jsonl")
         for log in ("redis.log", "worker.log"):  # advice names these, for the user to supply
             (target.folder / log).write_text("started\n")
-        for words in (
+        for args in (
             ("doctor",),
             ("verify",),
             ("queues", "remove", QUEUE, *everything),
         ):
-            output = run(target, *words, *target.words)
+            output = run(target, *args, *target.words)
             commands = printed_commands(output)
             assert commands, output
             for command in commands:

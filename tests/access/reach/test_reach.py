@@ -41,22 +41,22 @@ def test_lone_userinfo_is_the_password_unless_another_is_given(server):
     server.call("ACL", "SETUSER", "app", "on", ">its", "~*", "+@all")
     server.call("ACL", "SETUSER", "open", "on", "nopass", "~*", "+@all")
     server.call("CONFIG", "SET", "requirepass", SECRET)
-    reached = at_address(url(server, f"{SECRET}@"))
-    assert (reached.address.username, reached.address.password) == (None, SECRET)
-    assert reached.commands.redis() == f"sturdis cli {url(server)} --password-file -"
-    reached = at_address(TargetRequest(url(server, "app@"), "its"))
-    assert reached.name == reached.commands.address == url(server, "app@")
+    connected = at_address(url(server, f"{SECRET}@"))
+    assert (connected.address.username, connected.address.password) == (None, SECRET)
+    assert connected.commands.redis() == f"sturdis cli {url(server)} --password-file -"
+    connected = at_address(TargetRequest(url(server, "app@"), "its"))
+    assert connected.name == connected.commands.address == url(server, "app@")
     assert at_address(url(server, "open@")).address.username == "open"
-    with pytest.raises(AccessError) as refusal:
+    with pytest.raises(AccessError) as exc_info:
         at_address(url(server, "mistyped@"))
-    assert "mistyped" not in str(vars(refusal.value))
+    assert "mistyped" not in str(vars(exc_info.value))
 
 
 def test_hints_at_trailing_space_in_a_rejected_password(server):
     server.call("CONFIG", "SET", "requirepass", SECRET)
-    with pytest.raises(AccessError) as refusal:
+    with pytest.raises(AccessError) as exc_info:
         at_address(TargetRequest(url(server), f"{SECRET} "))
-    assert "ends with whitespace" in refusal.value.why
+    assert "ends with whitespace" in exc_info.value.why
 
 
 @pytest.mark.parametrize("denied", [(), ("-info",)])
@@ -75,10 +75,10 @@ def test_accepts_redis_cli_options_and_still_fails_bad_checks(server, other):
     assert other.info("keyspace") == {}
     server.kill()
     assert error_code(sturdis(*ported, "ping", env=env)) == "target.unreachable"
-    for words in (("-h", "", "ping"), ("-h", "-p", "1", "ping"), ("-a", SECRET, "ping")):
-        answer = sturdis("cli", *words, env=env)
-        assert answer.returncode == 2
-        assert SECRET not in answer.stderr
+    for args in (("-h", "", "ping"), ("-h", "-p", "1", "ping"), ("-a", SECRET, "ping")):
+        result = sturdis("cli", *args, env=env)
+        assert result.returncode == 2
+        assert SECRET not in result.stderr
     assert sturdis("cli", "-h").stdout.startswith("Usage:")
 
 
@@ -89,21 +89,22 @@ def test_a_sentinel_is_followed_with_login_and_database(server, tmp_path, protec
         server.call("CONFIG", "SET", "requirepass", SECRET)
         lines.append(f"sentinel auth-pass jobs {SECRET}")
     with sentinel(tmp_path / "sentinel", *lines, jobs=server.port) as watching:
-        reached = at_address(url(watching, f":{SECRET}@", "/3"))
+        connected = at_address(url(watching, f":{SECRET}@", "/3"))
     assert (
-        reached.described == f"{url(server, db='/3')}, the master of jobs (from the command line)"
+        connected.description
+        == f"{url(server, db='/3')}, the master of jobs (from the command line)"
     )
 
 
 def test_several_masters_require_a_name(server, other, tmp_path):
     with sentinel(tmp_path / "sentinel", jobs=server.port, cache=other.port) as watching:
-        at = url(watching)
-        for words in ((), ("--master-name", "job")):
-            refused = sturdis("cli", at, *words, "set", "k", "v")
-            assert error_code(refused) == "target.sentinel"
-            assert "cache, jobs" in refused.stderr
-        sturdis("cli", at, "--master-name", "jobs", "set", "k", "1")
-        sturdis("cli", at, "set", "k", "2", env=os.environ | {"REDIS_MASTER_NAME": "cache"})
+        address = url(watching)
+        for args in ((), ("--master-name", "job")):
+            result = sturdis("cli", address, *args, "set", "k", "v")
+            assert error_code(result) == "target.sentinel"
+            assert "cache, jobs" in result.stderr
+        sturdis("cli", address, "--master-name", "jobs", "set", "k", "1")
+        sturdis("cli", address, "set", "k", "2", env=os.environ | {"REDIS_MASTER_NAME": "cache"})
     assert (server.call("GET", "k"), other.call("GET", "k")) == (b"1", b"2")
 
 
@@ -135,23 +136,27 @@ def test_rejects_wrong_server_at_the_sentinels_master_address(server, tmp_path):
 
 def test_follows_moved_slot_and_reports_lost_master(tmp_path):
     with clustered(tmp_path, binaries.find_embedded(), masters=3) as (first, second, third):
-        reached = at_address(url(second))
-        assert [at.port for at in reached.masters] == [first.port, second.port, third.port]
-        assert (reached.kind, reached.unreached) == ("cluster", {})
+        connected = at_address(url(second))
+        assert [address.port for address in connected.masters] == [
+            first.port,
+            second.port,
+            third.port,
+        ]
+        assert (connected.kind, connected.unreached) == ("cluster", {})
         slot, ids = (
             slots.slot_of("b"),
-            [text(one.call("CLUSTER", "MYID")) for one in (first, third)],
+            [text(node.call("CLUSTER", "MYID")) for node in (first, third)],
         )
-        with reached.link() as link:
+        with connected.link() as conn:
             transaction = [("MULTI",), ("INCR", "{b}1"), ("INCR", "{b}1"), ("EXEC",)]
-            replies = link.call_all([("INCR", "{a}"), *transaction, ("DBSIZE",)])
+            replies = conn.call_all([("INCR", "{a}"), *transaction, ("DBSIZE",)])
             assert replies == (1, b"OK", b"QUEUED", b"QUEUED", (1, 2), 0)
             third.call("CLUSTER", "SETSLOT", slot, "IMPORTING", ids[0])
             first.call("CLUSTER", "SETSLOT", slot, "MIGRATING", ids[1])
-            assert link.call_all([("INCR", "{b}1"), ("INCR", "{b}2")]) == (3, 1)
+            assert conn.call_all([("INCR", "{b}1"), ("INCR", "{b}2")]) == (3, 1)
             assert (first.call("DBSIZE"), third.call("DBSIZE")) == (1, 2)
-            link.call("MULTI")
-            assert isinstance(link.call("INCR", "{a}"), ErrorReply), "it would run outside MULTI"
+            conn.call("MULTI")
+            assert isinstance(conn.call("INCR", "{a}"), ErrorReply), "it would run outside MULTI"
         assert url(third) in sturdis("cli", url(second), "dbsize").stderr
         third.kill()
         assert list(at_address(url(second)).unreached) == [url(third)]
@@ -160,16 +165,16 @@ def test_follows_moved_slot_and_reports_lost_master(tmp_path):
 def test_advice_names_the_sentinel_and_the_archiver_follows_a_master_that_stays_up(
     server, other, tmp_path
 ):
-    for one in (server, other):
-        one.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
+    for node in (server, other):
+        node.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
     other.call("REPLICAOF", LOOPBACK, server.port)
     wait_until(lambda: other.info("replication")["master_link_status"] == "up", "a replica")
     with sentinel(tmp_path / "sentinel", jobs=server.port) as watching:
         commands = at_address(url(watching)).commands
         assert url(watching) in commands.sturdis("queues resume")
         assert url(server) in commands.redis("info")
-        site = Site([url(watching)], {}, os.environ, tmp_path)
-        with site.started("archive run", f"file://{tmp_path}/store") as events:
+        target_env = Site([url(watching)], {}, os.environ, tmp_path)
+        with target_env.started("archive run", f"file://{tmp_path}/store") as events:
             followed = (event for event in events if event["event"] == "archive-following")
             next(followed)
             server.call("ACL", "SETUSER", "default", "-replicaof", "-slaveof")  # it stays a master

@@ -43,18 +43,18 @@ def test_application_password_is_used_only_for_its_server():
     ("request_", "environ"), [(TargetRequest(""), {}), (TargetRequest(), {"STURDIS_TARGET": ""})]
 )
 def test_empty_target_does_not_fall_back_to_up(request_, environ):
-    with pytest.raises(UsageError) as refusal:
+    with pytest.raises(UsageError) as exc_info:
         target.choose(request_, environ, [up(1)])
-    assert refusal.value.code == "usage.address"
+    assert exc_info.value.code == "usage.address"
 
 
 def test_changing_commands_do_not_default_to_the_application_server():
     environ = {"REDIS_URL": "redis://app"}
     for verb in ("cli", "queues clean", "queues remove"):
-        with pytest.raises(TargetError) as refusal:
+        with pytest.raises(TargetError) as exc_info:
             target.choose(TargetRequest(verb=(verb,)), environ, [])
-        assert refusal.value.code == "target.none"
-        assert "does not use REDIS_URL" in refusal.value.why
+        assert exc_info.value.code == "target.none"
+        assert "does not use REDIS_URL" in exc_info.value.why
     assert target.choose(TargetRequest(verb=("queues find",)), environ, []).address.host == "app"
 
 
@@ -79,9 +79,9 @@ APP = {"REDIS_URL": "redis://user:secret@app"}
     ],
 )
 def test_explains_why_the_application_server_is_not_used(request_, environ, ups, why):
-    said = unused_url.explain(request_, environ, ups)
-    assert (f"is ignored because {why}" in said) if why else not said
-    assert "secret" not in said
+    message = unused_url.explain(request_, environ, ups)
+    assert (f"is ignored because {why}" in message) if why else not message
+    assert "secret" not in message
 
 
 def test_read_only_verbs_use_host_port_and_password_variables():
@@ -98,21 +98,24 @@ def test_read_only_verbs_use_host_port_and_password_variables():
 
 @pytest.mark.parametrize("variable", ["STURDIS_TARGET", "REDIS_URL"])
 def test_an_invalid_address_names_its_variable(variable):
-    with pytest.raises(UsageError) as refusal:
+    with pytest.raises(UsageError) as exc_info:
         target.choose(TargetRequest(), {variable: "http://h"}, [])
-    assert refusal.value.what == f"{variable} is not a valid Redis address"
+    assert exc_info.value.what == f"{variable} is not a valid Redis address"
 
 
 def test_child_of_sentinel_up_follows_failover_unless_retargeted():
     sentinels = Sentinels("jobs", (Address("127.0.0.1", 9),))
-    at = structs.replace(up(2).at, sentinels=sentinels, first_url="redis://127.0.0.1:1")
-    found = [RunningUp(at, Spec()), up(3)]
-    environ = {"STURDIS_TARGET": at.first_url, "REDIS_SENTINELS": str(sentinels)}
-    assert target.choose(TargetRequest(), environ, found).address.port == 2
-    assert target.choose(TargetRequest(at.first_url), environ, found).address.port == 1
+    server = structs.replace(up(2).at, sentinels=sentinels, first_url="redis://127.0.0.1:1")
+    local_servers = [RunningUp(server, Spec()), up(3)]
+    environ = {"STURDIS_TARGET": server.first_url, "REDIS_SENTINELS": str(sentinels)}
+    assert target.choose(TargetRequest(), environ, local_servers).address.port == 2
+    assert target.choose(TargetRequest(server.first_url), environ, local_servers).address.port == 1
     other = environ | {"STURDIS_TARGET": "redis://other"}
-    assert target.choose(TargetRequest(), other, found).address.host == "other"
-    assert target.choose(TargetRequest("redis://localhost:9"), {}, found).running == found[0]
+    assert target.choose(TargetRequest(), other, local_servers).address.host == "other"
+    assert (
+        target.choose(TargetRequest("redis://localhost:9"), {}, local_servers).running
+        == local_servers[0]
+    )
 
 
 def test_finds_the_up_for_an_address():
@@ -122,13 +125,13 @@ def test_finds_the_up_for_an_address():
 
 def test_ambiguous_target_error_names_the_verb():
     several = [up(1, ephemeral=True), up(2, ephemeral=True)]
-    with pytest.raises(TargetError) as told:
+    with pytest.raises(TargetError) as exc_info:
         target.choose(TargetRequest(verb=("copy", "my dir")), {}, several)
-    assert told.value.do.endswith(":\n  sturdis copy redis://127.0.0.1:1 'my dir'")
+    assert exc_info.value.do.endswith(":\n  sturdis copy redis://127.0.0.1:1 'my dir'")
     assert target.choose(TargetRequest(), {}, [*several, up(3)]).address.port == 3
-    with pytest.raises(TargetError) as told:
+    with pytest.raises(TargetError) as exc_info:
         target.choose(TargetRequest(verb=("queues clean", "mails")), {}, several)
-    assert told.value.do.endswith(":\n  sturdis queues clean redis://127.0.0.1:1 mails")
+    assert exc_info.value.do.endswith(":\n  sturdis queues clean redis://127.0.0.1:1 mails")
 
 
 @pytest.mark.parametrize(
@@ -156,9 +159,9 @@ def test_most_specific_password_wins(address, file, variable, password, offered)
     ],
 )
 def test_options_that_do_not_fit_the_address_are_refused(request_):
-    with pytest.raises(UsageError) as refusal:
+    with pytest.raises(UsageError) as exc_info:
         target.choose(request_, {}, [up(1)])
-    assert refusal.value.code == "usage"
+    assert exc_info.value.code == "usage"
 
 
 FILE = st.none() | st.text(
@@ -176,13 +179,13 @@ def test_target_arguments_are_complete_without_the_password(named, tls):
     chosen = target.choose(request, {}, [])
     command = chosen.commands.redis()
     assert "s3cr3t" not in command
-    verb, address, *words = shlex.split(command)[1:]
-    options = dict(zip(words[::2], words[1::2], strict=True))
+    verb, address, *args = shlex.split(command)[1:]
+    options = dict(zip(args[::2], args[1::2], strict=True))
     assert verb == "cli"
-    told = addresses.parse(address)
-    assert str(told.with_lone_word_as_user()) == str(chosen.address)
+    parsed = addresses.parse(address)
+    assert str(parsed.with_userinfo_as_username()) == str(chosen.address)
     assert options.get("--tls-ca") == request.tls.ca
-    assert options.get("--password-file") == (None if told.tls else "-")
+    assert options.get("--password-file") == (None if parsed.tls else "-")
 
 
 @pytest.mark.parametrize(
@@ -190,11 +193,11 @@ def test_target_arguments_are_complete_without_the_password(named, tls):
     [("7", [], True), ("7", [1], True), ("7", [1, 7], True), ("7/2", [7], True), ("7", [7], False)],
 )
 def test_advice_reaches_the_same_server_without_the_variable(named, ports, is_repeated):
-    url, found = f"redis://127.0.0.1:{named}", [*map(up, ports)]
-    chosen = target.choose(TargetRequest(), {"STURDIS_TARGET": url}, found)
+    url, local_servers = f"redis://127.0.0.1:{named}", [*map(up, ports)]
+    chosen = target.choose(TargetRequest(), {"STURDIS_TARGET": url}, local_servers)
     assert chosen.commands.address == (url if is_repeated else None)
-    again = target.choose(TargetRequest(chosen.commands.address), {}, found)
-    assert again.address == chosen.address
+    resolved = target.choose(TargetRequest(chosen.commands.address), {}, local_servers)
+    assert resolved.address == chosen.address
 
 
 def test_advice_has_the_options_of_a_target_but_never_its_password():
@@ -202,8 +205,8 @@ def test_advice_has_the_options_of_a_target_but_never_its_password():
     tls = Tls("ca.pem", "cert.pem", "key.pem")
     chosen = target.choose(TargetRequest(tls=tls), environ, [])
     files = "--tls-ca ca.pem --tls-cert cert.pem --tls-key key.pem"
-    place = "rediss://h:6379 --password-file -"
-    assert chosen.commands.redis("ping") == f"sturdis cli {place} {files} ping"
+    target_args = "rediss://h:6379 --password-file -"
+    assert chosen.commands.redis("ping") == f"sturdis cli {target_args} {files} ping"
     typed = Commands(password_file="/run/my secret")
     secret = TargetRequest(password="s3cr3t", commands=typed)
     command = target.choose(secret, {}, [up(1)]).commands.redis("ping")

@@ -33,8 +33,11 @@ def single(folder, db=0):
 
 @contextlib.contextmanager
 def watched(folder):
-    with single(folder) as (master, homes), sentinel(folder / "sentinel", jobs=master.port) as one:
-        yield at(one), homes
+    with (
+        single(folder) as (master, homes),
+        sentinel(folder / "sentinel", jobs=master.port) as monitor,
+    ):
+        yield at(monitor), homes
 
 
 @contextlib.contextmanager
@@ -47,8 +50,8 @@ def cluster(folder):
 def without_config(folder):
     """Yield a server whose default user may not CONFIG, as on a managed one."""
     users = ("default on nopass ~* &* +@all -config", "admin on nopass ~* &* +@all")
-    words = (word for user in users for word in ("--user", *user.split()))
-    with start_server(folder / "server", *SETTINGS, *words) as server:
+    args = (word for user in users for word in ("--user", *user.split()))
+    with start_server(folder / "server", *SETTINGS, *args) as server:
         yield at(server), dict.fromkeys(QUEUES, Address(LOOPBACK, server.port, username="admin"))
 
 
@@ -67,37 +70,37 @@ KINDS = {
 )
 def servers(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("target")
-    with KINDS[request.param](folder) as found, start_server(folder / "default") as default:
-        yield request.param, *found, default
+    with KINDS[request.param](folder) as addresses, start_server(folder / "default") as default:
+        yield request.param, *addresses, default
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", targets.parameters())
 def test_a_verb_covers_the_whole_target_or_refuses_it(servers, verb, tmp_path):
-    kind, named, homes, default = servers
+    kind, address, homes, default = servers
     default.call("CONFIG", "RESETSTAT")
     environ = os.environ | dict.fromkeys(("STURDIS_TARGET", "REDIS_URL"), str(at(default)))
-    targets.cross(Site([str(named)], homes, environ, tmp_path), verb, kind)
-    asked = {name.removeprefix("cmdstat_") for name in default.info("commandstats")}
+    targets.cross(Site([str(address)], homes, environ, tmp_path), verb, kind)
+    commands = {name.removeprefix("cmdstat_") for name in default.info("commandstats")}
     # `verify` in other tests asks every server of this machine which files it writes.
-    assert asked <= {"auth", "config|get", "config|resetstat", "dbsize", "hello", "info", "ping"}
+    assert commands <= {"auth", "config|get", "config|resetstat", "dbsize", "hello", "info", "ping"}
 
 
 @pytest.mark.slow
 def test_a_cluster_refuses_the_stream_of_another_server(tmp_path):
-    with cluster(tmp_path) as (named, homes):
-        site = Site([str(named)], homes, os.environ, tmp_path)
-        with targets.elsewhere(site) as other, targets.archived(other) as store:
-            for verb, *words in (
+    with cluster(tmp_path) as (address, homes):
+        target_env = Site([str(address)], homes, os.environ, tmp_path)
+        with targets.elsewhere(target_env) as other, targets.archived(other) as store:
+            for verb, *args in (
                 ("archive status",),
                 ("archive prove",),
                 ("archive missing",),
                 ("restore", "--yes"),
                 ("restore", "--queue", "{a}", "--yes"),
             ):
-                with pytest.raises(targets.RefusedError) as refusal:
-                    site.ask(verb, store, *words)
-                assert refusal.value.args[0] == "target.cluster", (verb, words)
+                with pytest.raises(targets.RefusedError) as exc_info:
+                    target_env.ask(verb, store, *args)
+                assert exc_info.value.args[0] == "target.cluster", (verb, args)
 
 
 def test_the_table_has_every_verb_that_takes_a_target():
@@ -109,13 +112,13 @@ def test_the_table_has_every_verb_that_takes_a_target():
 
 def test_sentinel_position_stamp_is_not_counted_or_restored(tmp_path):
     own, archived = (Stamp(term, 1, "0" * HISTORY_DIGITS) for term in (1, 2))
-    with single(tmp_path) as (named, homes):
-        site = Site([str(named)], homes, os.environ, tmp_path)
-        site.call("{a}", "FUNCTION", "LOAD", own.code)
-        with targets.elsewhere(site) as other:
+    with single(tmp_path) as (address, homes):
+        target_env = Site([str(address)], homes, os.environ, tmp_path)
+        target_env.call("{a}", "FUNCTION", "LOAD", own.code)
+        with targets.elsewhere(target_env) as other:
             other.call("{a}", "FUNCTION", "LOAD", archived.code)
             other.call("{a}", "FUNCTION", "LOAD", own.code.replace(LIBRARY, "theirs"))
             with targets.archived(other) as store:
-                assert site.ask("restore", store, "--yes")[0]["libraries"] == 1
-        assert site.call("{a}", "FCALL", "theirs", 0) == 1
-        assert own.code.encode() in site.call("{a}", *READ)[0]
+                assert target_env.ask("restore", store, "--yes")[0]["libraries"] == 1
+        assert target_env.call("{a}", "FCALL", "theirs", 0) == 1
+        assert own.code.encode() in target_env.call("{a}", *READ)[0]

@@ -31,15 +31,15 @@ def server(tmp_path_factory, authority):
 
 
 def test_our_client_and_redis_py_accept_a_certificate_without_key_identifiers(server, authority):
-    answer = sturdis("verify", "--write", server.url, "--tls-ca", authority.ca, "--json")
-    verdicts = {one["id"]: one["verdict"] for one in json.loads(answer.stdout)["checks"]}
+    result = sturdis("verify", "--write", server.url, "--tls-ca", authority.ca, "--json")
+    verdicts = {check["id"]: check["verdict"] for check in json.loads(result.stdout)["checks"]}
     assert verdicts["ping"] == verdicts["bullmq.job"] == "pass"
 
 
 def test_tls_ca_adds_to_the_authorities_of_the_system(server, authority, tmp_path):
-    words = ("cli", "--target", server.url, "--tls-ca", LaxAuthority(tmp_path / "other").ca, "ping")
-    assert error_code(sturdis(*words)) == "target.tls"
-    assert sturdis(*words, env=os.environ | {"SSL_CERT_FILE": authority.ca}).stdout == "PONG\n"
+    args = ("cli", "--target", server.url, "--tls-ca", LaxAuthority(tmp_path / "other").ca, "ping")
+    assert error_code(sturdis(*args)) == "target.tls"
+    assert sturdis(*args, env=os.environ | {"SSL_CERT_FILE": authority.ca}).stdout == "PONG\n"
 
 
 class Metrics(BaseHTTPRequestHandler):
@@ -59,5 +59,5 @@ def test_a_scrape_accepts_a_certificate_without_key_identifiers(authority):
     program = f"from sturdis.access.metrics.http import fetch; print(fetch({url!r}, seconds=60))"
     environ = os.environ | {"SSL_CERT_FILE": authority.ca}
     with serving(endpoint):
-        shown = subprocess.check_output([sys.executable, "-c", program], env=environ, text=True)
-    assert "'redis_up': 1.0" in shown
+        output = subprocess.check_output([sys.executable, "-c", program], env=environ, text=True)
+    assert "'redis_up': 1.0" in output

@@ -91,8 +91,8 @@ def test_an_existing_backup_does_not_start_or_change_its_mode(server, home):
         assert any(notice["event"] in STORED for notice in notices)
     server.kill()
     with start_server(home / "restarted", *SETTINGS, "--maxmemory", "6mb") as restarted:
-        done = sturdis("archive", "run", url_of(restarted), "store", "--json")
-        error = json.loads(done.stdout.splitlines()[-1])["error"]
+        result = sturdis("archive", "run", url_of(restarted), "store", "--json")
+        error = json.loads(result.stdout.splitlines()[-1])["error"]
         assert error["code"] == "archive.no_room"
         assert settings_in(error["do"])
         assert not has_backlog(restarted)
@@ -103,11 +103,11 @@ def test_an_existing_backup_does_not_start_or_change_its_mode(server, home):
 def test_migrate_refuses_to_replicate_a_nearly_full_source(server, home):
     leave_free(server, 5 << 20)
     with start_server(home / "target", "--maxmemory", "20mb") as target:
-        words = ("migrate", "--from", url_of(server), "--to", url_of(target), "--yes", "--json")
-        error = json.loads(sturdis(*words).stdout)["error"]
+        args = ("migrate", "--from", url_of(server), "--to", url_of(target), "--yes", "--json")
+        error = json.loads(sturdis(*args).stdout)["error"]
         assert error["code"] == "migrate.not_suited"
         assert not has_backlog(server)
 
         server.call("CONFIG", "SET", *settings_in(error["do"])[0])
-        assert sturdis(*words).returncode == 0
+        assert sturdis(*args).returncode == 0
         assert int(target.info("replication")["repl_backlog_size"]) <= 5 << 20

@@ -101,10 +101,10 @@ def completed(queue, job, result, event_id="*"):
     )
 
 
-def followed(link, follower):
+def followed(conn, follower):
     """Return the events of each queue until the follower has no more; none may be missed."""
     by_queue = {}
-    while batches := follower.read(Masters(link)):
+    while batches := follower.read(Masters(conn)):
         for batch in batches:
             assert not batch.gap
             by_queue.setdefault(batch.queue, []).extend(batch.events)
@@ -115,32 +115,32 @@ def followed(link, follower):
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params())
 def test_pages_add_up_to_the_whole_key(row, tmp_path):
-    draw = random.Random(str(row))  # noqa: S311
-    values = [str(number) * draw.choice((1, 1, 20_000, 150_000)) for number in range(150)]
+    rng = random.Random(str(row))  # noqa: S311
+    values = [str(number) * rng.choice((1, 1, 20_000, 150_000)) for number in range(150)]
     with start_server(tmp_path, server=row.server) as server:
         for number, value in enumerate(values):
             event = completed(QUEUE, number, value, f"{1 + number // 3}-{number % 3}")
             server.call_all(
                 [event, ("RPUSH", "1:logs", value), ("HSET", "1:processed", number, value)]
             )
-        whole = parse(server.call("XRANGE", QUEUE.key("events"), "-", "+"))
+        all_events = parse(server.call("XRANGE", QUEUE.key("events"), "-", "+"))
         for rules, free in (((), 6 << 20), (["-memory"], 6 << 20), (["-@scripting"], 200 << 20)):
             leave_free(server, free)
-            with linked(server, *rules) as link, Follower() as follower:
-                assert [*events.read(link, QUEUE)] == whole
-                assert [*events.read_range(link, QUEUE, "XREVRANGE", "+", "-")] == whole[::-1]
-                follower.follow(QUEUE, whole[0].id)
-                assert followed(link, follower) == {QUEUE: whole[1:]}
-                assert [*reader.read_keys(link, "list", [b"1:logs"])] == [values]
-                (outcomes,) = reader.read_keys(link, "hash", [b"1:processed"])
+            with linked(server, *rules) as conn, Follower() as follower:
+                assert [*events.read(conn, QUEUE)] == all_events
+                assert [*events.read_range(conn, QUEUE, "XREVRANGE", "+", "-")] == all_events[::-1]
+                follower.follow(QUEUE, all_events[0].id)
+                assert followed(conn, follower) == {QUEUE: all_events[1:]}
+                assert [*reader.read_keys(conn, "list", [b"1:logs"])] == [values]
+                (outcomes,) = reader.read_keys(conn, "hash", [b"1:processed"])
                 assert sorted(outcomes[1::2]) == sorted(values)
 
 
 def test_an_event_that_does_not_fit_is_cut(server):
     server.call_all([completed(QUEUE, 1, LARGE), completed(QUEUE, 2, "2")])
     leave_free(server, 2 << 20)
-    with linked(server) as link:
-        seen = [(event.job, event.is_cut, event.detail) for event in events.read(link, QUEUE)]
+    with linked(server) as conn:
+        seen = [(event.job, event.is_truncated, event.detail) for event in events.read(conn, QUEUE)]
     assert seen[-2:] == [(b"1", True, b"null"), (b"2", False, b"2")]
 
 
@@ -150,11 +150,11 @@ def test_without_scripts_a_large_stream_waits_for_room_and_others_go_on(server):
     with Follower() as follower:
         follower.follow(QUEUE)
         follower.follow(OTHER)
-        with linked(server, "-@scripting") as link:
-            assert ([*followed(link, follower)], [*follower.unread]) == ([OTHER], [QUEUE])
+        with linked(server, "-@scripting") as conn:
+            assert ([*followed(conn, follower)], [*follower.unread]) == ([OTHER], [QUEUE])
         leave_free(server, 20 << 20)
-        with linked(server, "-@scripting") as link:
-            assert followed(link, follower)[QUEUE][-1].detail == LARGE.encode()
+        with linked(server, "-@scripting") as conn:
+            assert followed(conn, follower)[QUEUE][-1].detail == LARGE.encode()
         assert not follower.unread
 
 
@@ -166,16 +166,16 @@ def test_the_journal_leaves_out_only_the_job_that_does_not_fit(server):
     server.call("HSET", QUEUE.key("2"), "data", LARGE)
     leave_free(server, 2 << 20)
     unread = []
-    with linked(server) as link:
-        reading = capture.Reading(Block("bull", QUEUE.name, 0, 0), [*events.read(link, QUEUE)])
-        assert [*capture.read_jobs(link, {QUEUE: reading}, lambda: unread.append(1))]
+    with linked(server) as conn:
+        reading = capture.Reading(Block("bull", QUEUE.name, 0, 0), [*events.read(conn, QUEUE)])
+        assert [*capture.read_jobs(conn, {QUEUE: reading}, lambda: unread.append(1))]
     saved = [(change.id, bool(change.fields)) for change in reading.block.changes]
     assert (saved, unread) == ([("1", True), ("2", False), ("3", True)], [1])
 
 
-def answer(server, *words):
-    done = sturdis(*words, "--target", f"redis://{LOOPBACK}:{server.port}", "--json")
-    return done.returncode, json.loads(done.stdout)
+def answer(server, *args):
+    result = sturdis(*args, "--target", f"redis://{LOOPBACK}:{server.port}", "--json")
+    return result.returncode, json.loads(result.stdout)
 
 
 @pytest.mark.slow
@@ -184,12 +184,12 @@ def test_a_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp
     leave_free(server, 2 << 20)
     status, exported = answer(server, "queues", "export", "--output", "jobs.jsonl")
     assert (status, exported["jobs"], exported["coverage"]["complete"]) == (3, 5, False)
-    status, found = answer(server, "queues", "find", "reports")
-    assert (status, len(found["jobs"]), found["unevaluated"]) == (3, 2, 1)
+    status, matches = answer(server, "queues", "find", "reports")
+    assert (status, len(matches["jobs"]), matches["unevaluated"]) == (3, 2, 1)
     assert answer(server, "queues", "show", "reports", "2")[1]["error"]["code"] == "target.no_room"
     assert "jobs of bull:reports were not read" in str(answer(server, "doctor")[1]["unseen"])
-    with linked(server) as link, pytest.raises(NoRoomError):  # a repair deletes what this has saved
-        export_run.export(link, tmp_path / "whole.jsonl")
+    with linked(server) as conn, pytest.raises(NoRoomError):  # a repair deletes what this has saved
+        export_run.export(conn, tmp_path / "whole.jsonl")
     server.call("HDEL", QUEUE.key("2"), "failedReason")
     leave_free(server, 2 << 20)
     assert answer(server, "queues", "remove", "reports", "2", "--yes")[0] == 0
@@ -212,10 +212,10 @@ def test_only_a_server_that_is_full_now_is_exported_whole(server):
 def test_names_are_measured_like_data(server, field, rules):
     server.call("HSET", QUEUE.key("2"), field, LARGE)
     leave_free(server, 2 << 20)
-    with linked(server, *rules) as link:
+    with linked(server, *rules) as conn:
         for command in (("HMGET", QUEUE.key("2"), "timestamp", field), ("HGETALL", QUEUE.key("2"))):
             with pytest.raises(NoRoomError):
-                ask(link, [command])
+                ask(conn, [command])
 
 
 def test_a_large_scheduler_hides_no_other_job(server):
@@ -229,17 +229,17 @@ def test_a_large_scheduler_hides_no_other_job(server):
 
 @pytest.mark.slow
 def test_a_backup_that_lacks_a_job_goes_on_and_its_status_fails(server, home):
-    site = Site([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
-    words = ("archive run", "store", "--exports", "--no-snapshots", "--every", "1s")
+    target_env = Site([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
+    args = ("archive run", "store", "--exports", "--no-snapshots", "--every", "1s")
 
     def problems():
         return str(answer(server, "archive", "status", "store")[1]["problems"])
 
-    with site.started(*words) as notices:
+    with target_env.started(*args) as notices:
         assert any(notice["event"] == "archive-exported" for notice in notices)
     server.call("HSET", QUEUE.key("2"), "data", LARGE)
     leave_free(server, 2 << 20)
-    with site.started(*words):
+    with target_env.started(*args):
         wait_until(lambda: "cannot read bull:reports:2" in problems(), "a failing status")
         leave_free(server, 20 << 20)
         wait_until(lambda: problems() == "[]", "a passing status")

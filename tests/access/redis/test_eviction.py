@@ -34,8 +34,8 @@ def uses(server):
     return server.call_all([("OBJECT", "FREQ", job) for job in JOBS])
 
 
-def run(server, *words, user=""):
-    return sturdis(*words, "--target", f"redis://{user}{LOOPBACK}:{server.port}")
+def run(server, *args, user=""):
+    return sturdis(*args, "--target", f"redis://{user}{LOOPBACK}:{server.port}")
 
 
 @pytest.mark.slow
@@ -51,10 +51,10 @@ def test_reads_do_not_count_as_use_but_changes_do(name, home):
         server.call_all(waiting("mails", 5))
         leave_free(server, 300_000)
         before = uses(server)
-        for words in READS:
-            done = run(server, *words)
-            assert uses(server) == before, words
-            assert WARNING not in done.stderr
+        for args in READS:
+            result = run(server, *args)
+            assert uses(server) == before, args
+            assert WARNING not in result.stderr
 
         server.call_all([("LREM", "bull:mails:wait", 0, 1), ("ZADD", "bull:mails:failed", 1, 1)])
         assert run(server, "queues", "retry", "mails", "--yes").returncode == 0
@@ -69,8 +69,8 @@ def test_an_older_server_gets_a_warning_only_if_it_is_about_to_evict(home):
         leave_free(server, 50 << 20)
         assert WARNING not in run(server, *READS[0]).stderr
         leave_free(server, 300_000)
-        for words in READS:
-            assert run(server, *words).stderr.count("requires Redis 7.2") == 1, words
+        for args in READS:
+            assert run(server, *args).stderr.count("requires Redis 7.2") == 1, args
         assert WARNING not in run(server, "queues").stderr
 
 
@@ -94,35 +94,35 @@ def test_the_write_checks_of_verify_do_not_crash_the_server(home):
         server.call_all(waiting("mails", 5))
         findings = json.loads(run(server, "verify", "--write", "--json").stdout)["checks"]
         assert server.call("LLEN", "bull:mails:wait") == 5
-    assert {one["id"]: one["verdict"] for one in findings}["bullmq.features"] == "pass"
+    assert {finding["id"]: finding["verdict"] for finding in findings}["bullmq.features"] == "pass"
 
 
 @pytest.mark.tier(matrix.BY_NAME[CRASHING].tier)
 def test_any_order_of_reads_and_writes_wakes_workers_and_touches_no_job(home):
     wake = (b"ZADD", b"marker", 0, 0)
     writes = (
-        lambda link: link.call("zadd", "marker", 0, 0),
-        lambda link: link.call("EVAL", "redis.call('ZADD', 'marker', 0, 0)", 0),
-        lambda link: link.call_all([("GET", "other"), wake]),
-        lambda link: link.call_many([wake]),
-        lambda link: (link.send(wake), link.receive()),
-        lambda link: [link.call(*words) for words in (["MULTI"], wake, ["GET", "other"], ["EXEC"])],
+        lambda conn: conn.call("zadd", "marker", 0, 0),
+        lambda conn: conn.call("EVAL", "redis.call('ZADD', 'marker', 0, 0)", 0),
+        lambda conn: conn.call_all([("GET", "other"), wake]),
+        lambda conn: conn.call_many([wake]),
+        lambda conn: (conn.send(wake), conn.receive()),
+        lambda conn: [conn.call(*args) for args in (["MULTI"], wake, ["GET", "other"], ["EXEC"])],
     )
     random = Random(1)  # noqa: S311  no secret
     with (
         counting_reads(home / "data", CRASHING) as server,
-        Link(Address(LOOPBACK, server.port), reply_seconds=PATIENCE) as link,
+        Link(Address(LOOPBACK, server.port), reply_seconds=PATIENCE) as conn,
         Link(Address(LOOPBACK, server.port), reply_seconds=PATIENCE) as worker,
     ):
         server.call_all(waiting("mails", 5))
         before = uses(server)
         for _step in range(60):
             if random.random() < 0.2:
-                assert link.reopen()
+                assert conn.reopen()
             if random.random() < 0.7:
-                assert ask(link, [("HGET", random.choice(JOBS), "name")]) == [b"mail"]
+                assert ask(conn, [("HGET", random.choice(JOBS), "name")]) == [b"mail"]
             worker.send(("BZPOPMIN", "marker", 0))
             wait_until(lambda: server.info("clients")["blocked_clients"] == "1", "a blocked worker")
-            random.choice(writes)(link)
+            random.choice(writes)(conn)
             assert worker.receive() == (b"marker", b"0", b"0")
         assert uses(server) == before

@@ -56,13 +56,13 @@ def server(home):
 )
 @pytest.mark.parametrize("lowest", [250_000, 650_000, 1_050_000])
 def test_no_command_causes_the_first_eviction(row, lowest, home):
-    draw = random.Random(f"{row} {lowest}")  # noqa: S311
-    free = draw.randrange(lowest, lowest + 400_000)
+    rng = random.Random(f"{row} {lowest}")  # noqa: S311
+    free = rng.randrange(lowest, lowest + 400_000)
     with start_server(home / "data", server=row.server) as server:
-        fill(server, draw.choice(("allkeys-lru", "allkeys-random", "volatile-lru")), free)
-        for line in draw.sample(READS, 4):
-            done = run(server, f"{line} --json")
-            assert not re.search('"code": "(usage|internal)', done.stdout), done.stdout
+        fill(server, rng.choice(("allkeys-lru", "allkeys-random", "volatile-lru")), free)
+        for line in rng.sample(READS, 4):
+            result = run(server, f"{line} --json")
+            assert not re.search('"code": "(usage|internal)', result.stdout), result.stdout
             assert evicted(server) == 0, (line, free)
 
 
@@ -86,12 +86,12 @@ def test_the_suggested_setting_lets_the_command_run(server):
 def test_verify_and_doctor_report_the_policy_of_a_server_that_is_too_full_to_read(
     row, policy, home
 ):
-    draw = random.Random(f"{row} {policy}")  # noqa: S311
-    free = 100_000 if policy == "allkeys-lru" else draw.randrange(100_000, 800_000)
+    rng = random.Random(f"{row} {policy}")  # noqa: S311
+    free = 100_000 if policy == "allkeys-lru" else rng.randrange(100_000, 800_000)
     with start_server(home / "data", server=row.server) as server:
         fill(server, policy, free)
         commands_before = set(server.info("commandstats"))
-        verify = run(server, f"verify --json {draw.choice(('', '--write', '--restart --yes'))}")
+        verify = run(server, f"verify --json {rng.choice(('', '--write', '--restart --yes'))}")
         doctor = run(server, "doctor --json")
         assert set(server.info("commandstats")) == commands_before
         assert evicted(server) == 0
@@ -134,15 +134,15 @@ def test_a_server_that_is_already_evicting_is_diagnosed_after_a_warning(server):
     assert evicted(server) == 1
     server.call("CONFIG", "SET", "maxmemory", 0)
     fill(server, "allkeys-lru", 800_000)
-    done = run(server, "doctor")
-    assert WARNING in done.stderr
-    assert "evict" in done.stdout
+    result = run(server, "doctor")
+    assert WARNING in result.stderr
+    assert "evict" in result.stdout
 
 
 def test_a_server_that_cannot_evict_is_diagnosed_after_a_warning(server):
     fill(server, "noeviction", 300_000)
-    done = run(server, "doctor")
-    assert "set latency-tracking to no" in done.stderr
-    assert "mails" in done.stdout
+    result = run(server, "doctor")
+    assert "set latency-tracking to no" in result.stderr
+    assert "mails" in result.stdout
     leave_free(server, 300_000)  # the server has the histograms now
     assert WARNING not in run(server, "doctor").stderr

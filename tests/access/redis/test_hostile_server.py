@@ -39,14 +39,14 @@ EVIL = ";touch owned;$(touch owned)`touch owned`'\"\\\n\x1b]0;owned\x07\x1b[2J -
 @pytest.mark.tier("address-limit")
 def test_endless_reply_is_cut_off(verb, answer, tmp_path):
     with liars.lying(answer) as address:
-        words = {
+        args = {
             "cli": ("--target", address, "get", "k"),
             "copy": (str(tmp_path / "copy"), "--target", address),
         }.get(verb, (address,))
-        limited = ("sh", "-c", f'ulimit -v {MEMORY}; exec "$@"', "sh", *STURDIS, verb, *words)
-        answered = subprocess.run(limited, capture_output=True, text=True, check=False)
-    assert answered.returncode in {1, 3, 13}, answered.stderr
-    assert "Traceback" not in answered.stderr
+        limited = ("sh", "-c", f'ulimit -v {MEMORY}; exec "$@"', "sh", *STURDIS, verb, *args)
+        result = subprocess.run(limited, capture_output=True, text=True, check=False)
+    assert result.returncode in {1, 3, 13}, result.stderr
+    assert "Traceback" not in result.stderr
 
 
 @pytest.mark.slow
@@ -54,21 +54,21 @@ def test_endless_reply_is_cut_off(verb, answer, tmp_path):
 @pytest.mark.parametrize("reply", [b"$5\r\nhello\r\n", b":5\r\n", b"*0\r\n", b"$-1\r\n"])
 def test_malformed_reply_is_not_an_internal_error(words, reply):
     with liars.lying(liars.saying(reply)) as address:
-        answer = sturdis(*words, address)
-    assert answer.returncode in {1, 3, 13}, answer.stderr
-    assert "Traceback" not in answer.stderr
+        result = sturdis(*words, address)
+    assert result.returncode in {1, 3, 13}, result.stderr
+    assert "Traceback" not in result.stderr
 
 
 def test_server_cannot_choose_files_that_copy_writes_or_removes(tmp_path):
     precious = tmp_path / "precious"
     precious.write_text("mine")
-    said = f"redis_version:8.0.2\r\nrun_id:{precious}\r\n".encode()
-    reply = b"$%d\r\n%s\r\n" % (len(said), said)
+    info = f"redis_version:8.0.2\r\nrun_id:{precious}\r\n".encode()
+    reply = b"$%d\r\n%s\r\n" % (len(info), info)
     with liars.lying(liars.saying(reply)) as address:
         source = CopySource(addresses.parse(address))
         with (
             pytest.raises(TargetError, match="does not respond like a Redis server"),
-            source.keeping_history(),
+            source.preserve_aof_files(),
         ):
             pass
     assert precious.read_text() == "mine"
@@ -109,15 +109,15 @@ def test_server_output_cannot_control_the_terminal():
         command = [*STURDIS, "cli", "--target", address, "get", "k"]
         with subprocess.Popen(command, stdout=follower, stderr=follower) as process:
             os.close(follower)
-            shown = b""
+            output = b""
             while part := _read(leader):
-                shown += part
+                output += part
         os.close(leader)
-        answers = [sturdis(verb, address) for verb in ("verify", "doctor")]
+        results = [sturdis(verb, address) for verb in ("verify", "doctor")]
         piped = sturdis("cli", "--target", address, "get", "k").stdout
     assert process.returncode == 1
-    assert b"nothing here" in shown
-    for text in (shown.decode(), *(answer.stdout + answer.stderr for answer in answers)):
+    assert b"nothing here" in output
+    for text in (output.decode(), *(result.stdout + result.stderr for result in results)):
         assert not set(text) & {"\x1b", "\x07", "\x9b", "\u202e"}
     assert "\x1b]0;owned\x07" in piped  # a program gets what was said
 
@@ -139,23 +139,23 @@ def test_hostile_names_cannot_escape_printed_commands(tmp_path):
         up.cli("lpush", f"{queue}:wait", f"9{EVIL}", "77", "77")
         up.cli("hset", f"{queue}:77", "data", "{}")
         up.cli("hset", f"{queue}:5{EVIL}", "data", "{}")
-        told = sturdis("doctor", "-v", up.url).stdout
+        output = sturdis("doctor", "-v", up.url).stdout
         commands = [
             line[line.index("sturdis cli") :].split("    ")[0]
-            for line in told.splitlines()
+            for line in output.splitlines()
             if "sturdis cli" in line
         ]
-        assert commands, told
-        assert not re.search(r"(?m)^ *\\x1b", told), "what follows a line end passes for advice"
+        assert commands, output
+        assert not re.search(r"(?m)^ *\\x1b", output), "what follows a line end passes for advice"
         program = tmp_path / "sturdis"
         program.write_text('#!/bin/sh\nprintf "%s\\0" "$@" >> "$0.ran"\n')
         program.chmod(0o755)
         environ = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
         for command in commands:
-            words = command.strip().partition(", or of")[0]
-            subprocess.run(["bash", "-c", words], cwd=tmp_path, env=environ, check=True)
-    given = (tmp_path / "sturdis.ran").read_text().split("\0")
-    assert any(word.startswith(f"{queue}:") for word in given), given
+            script = command.strip().partition(", or of")[0]
+            subprocess.run(["bash", "-c", script], cwd=tmp_path, env=environ, check=True)
+    argv = (tmp_path / "sturdis.ran").read_text().split("\0")
+    assert any(word.startswith(f"{queue}:") for word in argv), argv
     assert not (tmp_path / "owned").exists()
 
 
@@ -163,7 +163,7 @@ def test_hostile_names_cannot_escape_printed_commands(tmp_path):
 def test_reports_oversized_reply():
     with liars.lying(liars.endless_bulk) as address:
         port = int(address.rpartition(":")[2])
-        with Link(Address("127.0.0.1", port)) as link, pytest.raises(TargetError) as refused:
-            link.call("GET", "k")
-    assert refused.value.code == "target.silent"
-    assert "larger than 256 MiB" in refused.value.why
+        with Link(Address("127.0.0.1", port)) as conn, pytest.raises(TargetError) as exc_info:
+            conn.call("GET", "k")
+    assert exc_info.value.code == "target.silent"
+    assert "larger than 256 MiB" in exc_info.value.why

@@ -51,13 +51,13 @@ def closed_connections(server):
     return int(stats["evicted_clients"]) + int(stats["client_output_buffer_limit_disconnections"])
 
 
-def follow_both(link):
+def follow_both(conn):
     """Return the completions of each queue, and the queues that were not read."""
     completions = {REPORTS: [], MAILS: []}
     with Follower() as follower:
         follower.follow(REPORTS)
         follower.follow(MAILS)
-        while batches := follower.read(Masters(link)):
+        while batches := follower.read(Masters(conn)):
             for batch in batches:
                 completions[batch.queue] += (e for e in batch.events if e.kind == "completed")
         return completions, follower.unread
@@ -68,8 +68,8 @@ def follow_both(link):
 @pytest.mark.parametrize("user", ["default", "reader"])
 def test_events_are_read_under_a_limit_on_client_buffers(server, setting, user):
     server.call_all([completed(MAILS, 1, "sent"), ("CONFIG", "SET", setting, LIMITS[setting])])
-    with linked(server.port, user) as link:
-        completions, unread = follow_both(link)
+    with linked(server.port, user) as conn:
+        completions, unread = follow_both(conn)
     assert [event.job for event in completions[REPORTS]] == [b"%d" % job for job in range(150)]
     assert (len(completions[MAILS]), unread) == (1, {})
     if user == "default":  # it sees the limit
@@ -83,9 +83,9 @@ def test_events_are_read_under_a_limit_on_client_buffers(server, setting, user):
 def test_an_event_above_a_hidden_limit_is_cut(server):
     server.call_all([completed(MAILS, 1, "x" * 5_000_000), completed(MAILS, 2, "sent")])
     server.call(*HARD_LIMIT)
-    with linked(server.port) as link:
-        completions, _unread = follow_both(link)
-    assert [event.is_cut for event in completions[MAILS]] == [True, False]
+    with linked(server.port) as conn:
+        completions, _unread = follow_both(conn)
+    assert [event.is_truncated for event in completions[MAILS]] == [True, False]
 
 
 def test_only_the_job_above_a_hidden_limit_is_left_out(server):
@@ -93,9 +93,9 @@ def test_only_the_job_above_a_hidden_limit_is_left_out(server):
     server.call_all([("SELECT", 2), ("HSET", MAILS.key("2"), "data", "x" * 5_000_000)])
     server.call_all([("DEL", MAILS.key("3")), HARD_LIMIT])
     skipped = []
-    with linked(server.port) as link, keyspace.selected(link, 2):
+    with linked(server.port) as conn, keyspace.selected(conn, 2):
         batches = reader.skipping_large(
-            lambda ids: reader.read_jobs(link, MAILS, ids), [b"1", b"2", b"3"], skipped.append
+            lambda ids: reader.read_jobs(conn, MAILS, ids), [b"1", b"2", b"3"], skipped.append
         )
         assert [job.id for batch in batches for job in batch] == [b"1", b"3"]  # of database 2
     assert skipped == [b"2"]
@@ -112,47 +112,47 @@ class Refusing(TcpProxy):
 
 def test_events_are_read_in_pages_after_a_refusal(server):
     server.call("DEL", MAILS.key("events"))
-    with Refusing(server.port) as proxy, linked(proxy.port) as link:
-        completions, unread = follow_both(link)
+    with Refusing(server.port) as proxy, linked(proxy.port) as conn:
+        completions, unread = follow_both(conn)
     assert (len(completions[REPORTS]), unread) == (150, {})
 
 
 def test_a_queue_without_permission_does_not_block_the_others(server):
     server.call_all([completed(MAILS, 1, "sent")])
     server.call("ACL", "SETUSER", "reader", "resetkeys", "~bull:mails:*")
-    with linked(server.port) as link:
-        completions, unread = follow_both(link)
+    with linked(server.port) as conn:
+        completions, unread = follow_both(conn)
     assert (len(completions[MAILS]), [*unread]) == (1, [REPORTS])
 
 
 def test_a_connection_that_was_closed_for_another_reason_is_an_error(server):
-    with linked(server.port) as link:
-        ask(link, [("GET", MAILS.key("id"))])
+    with linked(server.port) as conn:
+        ask(conn, [("GET", MAILS.key("id"))])
         server.call("CLIENT", "KILL", "USER", "reader")
         with pytest.raises(TargetError, match="lost the connection"):
-            ask(link, [("GET", MAILS.key("id"))])
+            ask(conn, [("GET", MAILS.key("id"))])
 
 
 def test_a_read_does_not_continue_on_another_server(server, tmp_path):
     with (
         start_server(tmp_path / "other") as other,
         TcpProxy(server.port) as proxy,
-        linked(proxy.port, "default") as link,
+        linked(proxy.port, "default") as conn,
     ):
-        ask(link, [("GET", MAILS.key("id"))])
+        ask(conn, [("GET", MAILS.key("id"))])
         proxy.target = other.port
         server.kill()
         with pytest.raises(TargetError, match="lost the connection"):
-            ask(link, [("HGETALL", MAILS.key("1"))], measure=False)
+            ask(conn, [("HGETALL", MAILS.key("1"))], measure=False)
 
 
 def test_a_single_reply_above_the_limit_is_reported_as_such(server):
     server.call("HSET", MAILS.key("2"), "data", "x" * 5_000_000)
     server.call(*HARD_LIMIT)
-    with linked(server.port) as link:
+    with linked(server.port) as conn:
         with pytest.raises(NoRoomError, match="bull:mails:2"):
-            ask(link, [("HGETALL", MAILS.key("2"))])
-        assert ask(link, [("LLEN", MAILS.key("wait"))]) == [3]
+            ask(conn, [("HGETALL", MAILS.key("2"))])
+        assert ask(conn, [("LLEN", MAILS.key("wait"))]) == [3]
 
 
 class Breaking(TcpProxy):
@@ -187,6 +187,6 @@ def test_doctor_does_not_take_a_broken_connection_for_a_server_without_queues(se
     ],
 )
 def test_a_connection_is_reopened_only_if_it_loses_no_state(server, lines, is_safe):
-    with linked(server.port) as link:
-        link.call_all([tuple(line.split()) for line in lines])
-        assert link.reopen() == is_safe
+    with linked(server.port) as conn:
+        conn.call_all([tuple(line.split()) for line in lines])
+        assert conn.reopen() == is_safe

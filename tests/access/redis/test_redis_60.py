@@ -51,9 +51,9 @@ def connect(server, **login):
     return Link(Address(LOOPBACK, server.port, **login))
 
 
-def queues_json(link, *words):
+def queues_json(link, *args):
     """Run `sturdis queues`, which must succeed, and return its JSON output."""
-    result = queues(link, *words, "--json")
+    result = queues(link, *args, "--json")
     assert result.returncode == 0, result.stdout + result.stderr
     return json.loads(result.stdout)
 
@@ -89,8 +89,8 @@ def words_in_scripts():
     for path in SOURCE.rglob("*.lua"):
         if path != ONLY_ON_DEPLOYED_SERVERS:
             code = re.sub(r"--.*", "", path.read_text())
-            words = re.findall(r"""["']([A-Z_]+)["']""", code)
-            yield path, words + re.findall(r"""(?:call|write)\(["'](\w+)""", code)
+            tokens = re.findall(r"""["']([A-Z_]+)["']""", code)
+            yield path, tokens + re.findall(r"""(?:call|write)\(["'](\w+)""", code)
     for path in SOURCE.rglob("*.py"):
         yield path, re.findall(r"""redis\.p?call\(\\?["'](\w+)""", path.read_text())
 
@@ -98,7 +98,7 @@ def words_in_scripts():
 def test_no_script_uses_a_newer_command_or_option(redis_60, tmp_path):
     with start_server(tmp_path) as current:
         newer = (command_names(current) - command_names(redis_60)) | NEWER_OPTIONS
-    used = {(path.name, word.upper()) for path, words in words_in_scripts() for word in words}
+    used = {(path.name, word.upper()) for path, tokens in words_in_scripts() for word in tokens}
 
     assert {"LMOVE", "ZMSCORE"} <= newer
     assert {("change.lua", "ZSCORE"), ("advice.py", "LPOS")} <= used
@@ -110,14 +110,14 @@ def test_no_script_uses_a_newer_command_or_option(redis_60, tmp_path):
 def test_each_command_does_its_main_job(redis_60, verb, tmp_path):
     address = Address(LOOPBACK, redis_60.port)
     homes = dict.fromkeys(targets.QUEUES, address)
-    site = targets.Site([str(address)], homes, os.environ, tmp_path)
-    site.fill()
+    target_env = targets.Site([str(address)], homes, os.environ, tmp_path)
+    target_env.fill()
     if verb not in REFUSED:
-        targets.VERBS[verb](site)
+        targets.VERBS[verb](target_env)
         return
-    with pytest.raises(targets.RefusedError) as refusal:
-        targets.VERBS[verb](site)
-    assert refusal.value.args[0] == REFUSED[verb], refusal.value.args[1]
+    with pytest.raises(targets.RefusedError) as exc_info:
+        targets.VERBS[verb](target_env)
+    assert exc_info.value.args[0] == REFUSED[verb], exc_info.value.args[1]
 
 
 @pytest.fixture(scope="module", params=["bullmq", "bullmq-5"])

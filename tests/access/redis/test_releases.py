@@ -37,7 +37,10 @@ WRITES = (
     ("HSET", "bull:mails:1", "data", "{}", "timestamp", 1),
     ("ZADD", "bull:mails:delayed", 7_000_000_000_004_096, "a", "0.5", "b"),
     ("SADD", "bull:mails:stalled", "x", "y"),
-    *(("XADD", "bull:mails:events", f"{at}-0", "event", "added") for at in (1, 2, 3, 4)),
+    *(
+        ("XADD", "bull:mails:events", f"{entry_id}-0", "event", "added")
+        for entry_id in (1, 2, 3, 4)
+    ),
     ("XDEL", "bull:mails:events", "4-0"),
     ("XGROUP", "CREATE", "bull:mails:events", "audit", "0"),
     ("XREADGROUP", "GROUP", "audit", "reader", "COUNT", 2, "STREAMS", "bull:mails:events", ">"),
@@ -85,7 +88,7 @@ def archive_of(row, folder, *writes):
 
 
 def restore_into(store, target):
-    return run.restore_into(RestoreRequest(store, Latest()), url(target), lambda _found: None)
+    return run.restore_into(RestoreRequest(store, Latest()), url(target), lambda _plan: None)
 
 
 @pytest.mark.parametrize("row", matrix.params())
@@ -158,9 +161,9 @@ def test_rejects_incompatible_data_before_the_prompt(write, why, tmp_path):
     store, _before = archive_of(REDIS_88, tmp_path, write)
     request = RestoreRequest(store, Latest(), REDIS_88.server)
     with start_server(tmp_path / "target", server=REDIS_62.server) as target:
-        with pytest.raises(TargetError) as refused:
-            run.restore_into(request, url(target), lambda _found: pytest.fail("it asked"))
-        assert why in refused.value.why
+        with pytest.raises(TargetError) as exc_info:
+            run.restore_into(request, url(target), lambda _plan: pytest.fail("it asked"))
+        assert why in exc_info.value.why
         assert target.call("DBSIZE") == 0
 
 
@@ -170,9 +173,9 @@ def test_rejected_copy_by_value_leaves_the_target_empty(tmp_path):
     os.environ["PATH"] = ""
     with start_server(tmp_path / "target", server=REDIS_72.server) as target:
         target.call("ACL", "SETUSER", "default", "-xgroup")
-        with pytest.raises(TargetError) as refused:
+        with pytest.raises(TargetError) as exc_info:
             restore_into(store, target)
-        assert "is removed again" in refused.value.why
+        assert "is removed again" in exc_info.value.why
         assert target.info("keyspace") == {}
 
 
@@ -214,10 +217,10 @@ def test_no_job_is_lost_in_a_move_to_the_newest_release(row, tmp_path):
         jobs.wait_until_added(PATIENCE)
         drain(service.address)
         jobs.end()
-        told = account(service.address, log)
+        ledger = account(service.address, log)
     assert not unpromised(log)
-    assert told.fates == {Fate.PROCESSED: told.asked}
-    assert (told.duplicates, told.done_twice) == ({}, 0)
+    assert ledger.outcome_counts == {Fate.PROCESSED: ledger.asked}
+    assert (ledger.duplicates, ledger.done_twice) == ({}, 0)
 
 
 @pytest.mark.slow
@@ -243,7 +246,7 @@ def test_up_passes_verify_and_starts_again_on_its_copy(row, tmp_path):
         up.cli("set", "kept", "1")
         report = json.loads(sturdis("verify", "--json").stdout)
         copied = json.loads(sturdis("copy", str(tmp_path / "copy"), "--json").stdout)
-    verdicts = {found["id"]: found["verdict"] for found in report["checks"]}
+    verdicts = {finding["id"]: finding["verdict"] for finding in report["checks"]}
     assert verdicts["server.version"] == "pass"
     assert not {"fail", "unknown"} & {*verdicts.values()}
     assert copied["server"] == str(release(row))
@@ -264,6 +267,6 @@ def test_redis_62_is_verified_and_refused_where_it_cannot_work(tmp_path):
         assert not (tmp_path / "copy").exists()
         assert "too old to migrate to" in migrate(new, old).stderr
         report = json.loads(sturdis("verify", url(old), "--write", "--json").stdout)
-    findings = {found["id"]: found for found in report["checks"]}
+    findings = {finding["id"]: finding for finding in report["checks"]}
     assert "Clients can run code" in findings["server.defects"]["seen"]
-    assert not [check for check, found in findings.items() if found["verdict"] == "unknown"]
+    assert not [check for check, finding in findings.items() if finding["verdict"] == "unknown"]

@@ -57,22 +57,26 @@ class Faulty:
         """Apply the config with extra lines and wait until the server is ready."""
         engine = "" if "engine:" in lines else ENGINE
         self.deployed.file.write_text(f"namespace: {self.namespace}\n{engine}{lines}")
-        done = self.deployed.sturdis("apply", "--yes")
-        assert done.returncode == 0, done.stdout + done.stderr
+        result = self.deployed.sturdis("apply", "--yes")
+        assert result.returncode == 0, result.stdout + result.stderr
 
     def status(self) -> Any:
         """Return the status of the Redis container."""
         pod = self.deployed.get("pod", NAME)
-        (found,) = (one for one in pod["status"]["containerStatuses"] if one["name"] == "redis")
-        return found
+        (container_status,) = (
+            container
+            for container in pod["status"]["containerStatuses"]
+            if container["name"] == "redis"
+        )
+        return container_status
 
     def uid(self) -> str:
         """Return the pod's UID."""
         return str(self.deployed.get("pod", NAME)["metadata"]["uid"])
 
-    def says(self, *words: str) -> str:
+    def says(self, *args: str) -> str:
         """Send a command from the container itself, whose variables hold the password."""
-        command = ("exec", NAME, "-c", "redis", "--", "redis-cli", "--no-auth-warning", *words)
+        command = ("exec", NAME, "-c", "redis", "--", "redis-cli", "--no-auth-warning", *args)
         return self.deployed.kubectl(*command)
 
     def log(self) -> str:
@@ -126,8 +130,8 @@ class TornAndKilled:
         """Wait until the container has restarted and is ready."""
         restarts = "{.status.containerStatuses[?(@.name=='redis')].restartCount}"
         deployed, timeout = self._faulty.deployed, f"--timeout={seconds:.0f}s"
-        again = f"--for=jsonpath={restarts}={self._restarts + number}"
-        deployed.kubectl("wait", f"pod/{NAME}", again, timeout)
+        condition = f"--for=jsonpath={restarts}={self._restarts + number}"
+        deployed.kubectl("wait", f"pod/{NAME}", condition, timeout)
         deployed.kubectl("wait", f"pod/{NAME}", "--for=condition=Ready", timeout)
         return (Served(now(), number, self._pid()),)
 
@@ -136,8 +140,8 @@ class TornAndKilled:
         return {}
 
     def _info(self) -> dict[str, str]:
-        with Link(self._faulty.local) as link:
-            reply = link.call("INFO", "persistence")
+        with Link(self._faulty.local) as conn:
+            reply = conn.call("INFO", "persistence")
         assert isinstance(reply, bytes)
         return dict(replies.parse(reply.decode()))
 
@@ -180,15 +184,15 @@ def faulty(
         deployed = Deployed(cluster, name, folder / "sturdis.yaml", (word,) if word else ())
         api = parts.enter_context(Api(cluster.context))
         forward = parts.enter_context(PortForward(api, Ref(POD, NAME, name), REDIS_PORT))
-        found = Faulty(deployed, Address("", path=forward.path, password=word), word)
-        found.apply(lines)
-        yield found
+        instance = Faulty(deployed, Address("", path=forward.path, password=word), word)
+        instance.apply(lines)
+        yield instance
 
 
 def _make_secret(cluster: Cluster, namespace: str) -> str:
     keys = (metadata.PASSWORD_KEY, metadata.EXPORTER_KEY, metadata.STURDIS_KEY)
-    words = {key: secrets.token_hex(12) for key in keys}
+    passwords = {key: secrets.token_hex(12) for key in keys}
     meta = {"name": SECRET}
-    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": meta, "stringData": words}
+    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": meta, "stringData": passwords}
     cluster.kubectl("create", "-n", namespace, "-f", "-", given=json.dumps(secret))
-    return words[metadata.PASSWORD_KEY]
+    return passwords[metadata.PASSWORD_KEY]

@@ -109,14 +109,14 @@ def act(do: Callable[[], object]) -> Callable[[BrokenDeployment, DrillRun], Faul
 
 def told(run: DrillRun, kind: type[Event], since: int = 0) -> int:
     """Count the events of a given type that were logged at or after `since`."""
-    found = load_log.read(run.folder)
-    return sum(isinstance(event, kind) and event.at >= since for event in found)
+    events = load_log.read(run.folder)
+    return sum(isinstance(event, kind) and event.at >= since for event in events)
 
 
 def first(run: DrillRun, kind: type[Event]) -> int:
     """Return the time of the first event of a given type, in Unix milliseconds."""
-    found = load_log.read(run.folder)
-    return min(event.at for event in found if isinstance(event, kind))
+    events = load_log.read(run.folder)
+    return min(event.at for event in events if isinstance(event, kind))
 
 
 def line(what: str, outcome: Outcome) -> str:
@@ -126,8 +126,8 @@ def line(what: str, outcome: Outcome) -> str:
 
 
 def _line(what: str, figures: Figures) -> str:
-    shown = ("double_adds", "redeliveries", "replays", "refused", "in_doubt")
-    rest = ", ".join(f"{name} {figures[name]:g}" for name in shown)
+    names = ("double_adds", "redeliveries", "replays", "refused", "in_doubt")
+    rest = ", ".join(f"{name} {figures[name]:g}" for name in names)
     return (
         f"fault {what}: acknowledged {figures['acknowledged']:g}, LOST {figures['lost']:g}, "
         f"downtime {figures['downtime']}s, {rest}"
@@ -138,7 +138,7 @@ def holds(outcome: Outcome) -> None:
     """Assert that every acknowledged job was processed."""
     assert outcome.account
     assert outcome.verdict is Verdict.PASS, outcome.reasons
-    assert outcome.account.fates[Fate.PROCESSED] == len(outcome.account.entries) > 0
+    assert outcome.account.outcome_counts[Fate.PROCESSED] == len(outcome.account.entries) > 0
 
 
 @dataclass(frozen=True)
@@ -169,15 +169,15 @@ def typed(redis: Faulty, name: str, *, hooks: bool = True, context: str = "") ->
 def left(redis: Faulty) -> list[str]:
     """Return the pods and ConfigMaps left behind by a drill."""
     listed = redis.deployed.kubectl("get", "pods,configmaps", "--output=name").split()
-    return [one for one in listed if "-drill-" in one]
+    return [name for name in listed if "-drill-" in name]
 
 
-def drill(redis: Faulty, name: str, *words: str, **how: Any) -> Drilled:
+def drill(redis: Faulty, name: str, *args: str, **how: Any) -> Drilled:
     """Run a drill through the CLI."""
-    answer = sturdis(*typed(redis, name, **how), *words, "--json", timeout=400)
-    told = json.loads(answer.stdout)
-    assert "runs" in told, told
-    return Drilled(answer.returncode, told["runs"][0], answer.stderr)
+    result = sturdis(*typed(redis, name, **how), *args, "--json", timeout=400)
+    report = json.loads(result.stdout)
+    assert "runs" in report, report
+    return Drilled(result.returncode, report["runs"][0], result.stderr)
 
 
 def passes(drilled: Drilled) -> None:

@@ -14,26 +14,26 @@ VALKEY = 'engine: {kind: valkey, image: "valkey/valkey:9.1.2"}\n'
 
 @pytest.mark.parametrize("to", [REDIS_8, VALKEY], ids=["redis-8.0", "valkey-9.1"])
 @pytest.mark.thorough
-def test_an_upgrade_of_the_server_costs_no_acknowledged_job(to, cluster, tmp_path, tell):
+def test_an_upgrade_of_the_server_costs_no_acknowledged_job(to, cluster, tmp_path, report_metrics):
     with faulty(cluster, tmp_path, REDIS_7) as redis:
         before = redis.uid()
         outcome = under_load(redis, tmp_path, act(lambda: redis.apply(to)))
         assert redis.uid() != before
         assert "redis_version:7.0.15" not in redis.says("INFO", "server")
     to_what = "Valkey 9.1.2" if to == VALKEY else "8.0.2"
-    tell(line(f"upgrade of Redis 7.0.15 to {to_what}", outcome))
+    report_metrics(line(f"upgrade of Redis 7.0.15 to {to_what}", outcome))
     holds(outcome)
 
 
 @pytest.fixture(scope="module")
 def redis(cluster, tmp_path_factory):
     """Give a deployment that is changed twice."""
-    with faulty(cluster, tmp_path_factory.mktemp("changes")) as found:
-        yield found
+    with faulty(cluster, tmp_path_factory.mktemp("changes")) as instance:
+        yield instance
 
 
 @pytest.mark.thorough
-def test_a_volume_that_grows_costs_no_acknowledged_job(redis, tmp_path, tell):
+def test_a_volume_that_grows_costs_no_acknowledged_job(redis, tmp_path, report_metrics):
     before = redis.uid(), redis.status()["containerID"]
 
     def grow() -> None:
@@ -46,21 +46,21 @@ def test_a_volume_that_grows_costs_no_acknowledged_job(redis, tmp_path, tell):
     assert (redis.uid(), redis.status()["containerID"]) == before
     claim = redis.deployed.get("pvc", "data-redis-0")
     assert claim["status"]["capacity"]["storage"] == "12Gi"
-    tell(line("volume grown", outcome))
+    report_metrics(line("volume grown", outcome))
     holds(outcome)
 
 
 @pytest.mark.thorough
-def test_verify_restart_does_not_disturb_a_running_load(redis, tmp_path, tell):
-    answers, before = [], redis.uid()
+def test_verify_restart_does_not_disturb_a_running_load(redis, tmp_path, report_metrics):
+    results, before = [], redis.uid()
 
     def verify() -> None:
-        answers.append(redis.deployed.sturdis("verify", "--restart", "--yes", "--json"))
+        results.append(redis.deployed.sturdis("verify", "--restart", "--yes", "--json"))
 
     outcome = under_load(redis, tmp_path, act(verify))
     assert redis.uid() != before
-    tell(line("verify --restart", outcome))
-    checks = {one["id"]: one for one in json.loads(answers[0].stdout)["checks"]}
+    report_metrics(line("verify --restart", outcome))
+    checks = {check["id"]: check for check in json.loads(results[0].stdout)["checks"]}
     restart = checks["persistence.restart"]
     assert restart["verdict"] == "pass", restart
     assert "survived" in restart["seen"]

@@ -18,14 +18,14 @@ pytestmark = pytest.mark.xdist_group("drills")
 @pytest.fixture(scope="module")
 def redis(cluster, tmp_path_factory):
     """Give a deployment that drills break one after the other."""
-    with faulty(cluster, tmp_path_factory.mktemp("drills")) as found:
-        yield found
+    with faulty(cluster, tmp_path_factory.mktemp("drills")) as instance:
+        yield instance
 
 
 def test_list_shows_drills_unsupported_on_kubernetes(redis):
     def lacks():
         listed = sturdis("drill", "list", "--json", *where(redis), "--hooks", str(HOOKS))
-        return {one["name"]: one["lacking"] for one in json.loads(listed.stdout)["drills"]}
+        return {entry["name"]: entry["lacking"] for entry in json.loads(listed.stdout)["drills"]}
 
     (why,) = lacks()["node-crash"]
     assert re.search(r"label node \S+ sturdis/drills=allowed", why)
@@ -38,43 +38,43 @@ def test_list_shows_drills_unsupported_on_kubernetes(redis):
 
 
 @pytest.mark.thorough
-def test_a_deleted_pod_costs_no_acknowledged_job(redis, tell):
+def test_a_deleted_pod_costs_no_acknowledged_job(redis, report_metrics):
     before = redis.uid()
     drilled = drill(redis, "pod-delete")
     passes(drilled)
     assert (redis.uid() != before, left(redis)) == (True, [])
-    tell(drilled.line("pod-delete"))
+    report_metrics(drilled.line("pod-delete"))
 
 
 @pytest.mark.usefixtures("machine")
 @pytest.mark.thorough
-def test_a_killed_server_costs_no_acknowledged_job(redis, tell):
+def test_a_killed_server_costs_no_acknowledged_job(redis, report_metrics):
     before = redis.status()["restartCount"]
     drilled = drill(redis, "kill-9", "--rounds", "1")
     passes(drilled)
     assert redis.status()["restartCount"] == before + drilled.run["figures"]["kills"] == before + 1
     assert left(redis) == []
-    tell(drilled.line("kill-9"))
+    report_metrics(drilled.line("kill-9"))
 
 
 @pytest.mark.usefixtures("machine")
 @pytest.mark.thorough
-def test_a_partition_costs_no_acknowledged_job_and_replaces_nothing(redis, tell):
+def test_a_partition_costs_no_acknowledged_job_and_replaces_nothing(redis, report_metrics):
     before = redis.uid(), redis.status()["containerID"]
     drilled = drill(redis, "partition")
     passes(drilled)
     assert (redis.uid(), redis.status()["containerID"]) == before
-    tell(drilled.line("partition"))
+    report_metrics(drilled.line("partition"))
 
 
 @pytest.mark.thorough
-def test_full_memory_refuses_adds_until_completed_jobs_are_cleaned(redis, tell):
+def test_full_memory_refuses_adds_until_completed_jobs_are_cleaned(redis, report_metrics):
     limit = redis.says("CONFIG", "GET", "maxmemory")
     drilled = drill(redis, "memory-full", "--rounds", "1")
     passes(drilled)
     assert drilled.run["figures"]["restarts"] == 0
     assert redis.says("CONFIG", "GET", "maxmemory") == limit
-    tell(drilled.line("memory-full"))
+    report_metrics(drilled.line("memory-full"))
 
 
 def test_node_drills_are_unknown_without_hooks(redis):
@@ -87,12 +87,12 @@ def test_node_drills_are_unknown_without_hooks(redis):
 
 
 @pytest.mark.thorough
-def test_deleted_pod_with_a_password_loses_no_job(cluster, tmp_path, tell):
+def test_deleted_pod_with_a_password_loses_no_job(cluster, tmp_path, report_metrics):
     with faulty(cluster, tmp_path, password=True) as redis:
         drilled = drill(redis, "pod-delete")
         passes(drilled)
         untouched(redis)
-    tell(drilled.line("pod-delete, with a password"))
+    report_metrics(drilled.line("pod-delete, with a password"))
 
 
 def untouched(redis: Faulty) -> None:
@@ -103,8 +103,8 @@ def untouched(redis: Faulty) -> None:
     assert (few.status, few.run["verdict"]) == (3, "unknown")
     assert "you do not have permission to" in few.run["reasons"][0]["what"]
     cluster.kubectl("label", "namespace", redis.namespace, f"{deployment.LABEL}-")
-    for words in (("run", "pod-delete"), ("list",)):
-        refused = sturdis("drill", *words, *where(redis))
-        assert (refused.returncode, error_code(refused)) == (16, "drill.not_marked")
-        assert f"label namespace {redis.namespace} sturdis/drills=allowed" in refused.stderr
+    for args in (("run", "pod-delete"), ("list",)):
+        result = sturdis("drill", *args, *where(redis))
+        assert (result.returncode, error_code(result)) == (16, "drill.not_marked")
+        assert f"label namespace {redis.namespace} sturdis/drills=allowed" in result.stderr
     assert (redis.uid(), left(redis)) == (before, [])

@@ -39,55 +39,55 @@ that has none is refused one."""
 @pytest.fixture(scope="module")
 def redis(cluster, tmp_path_factory):
     """Give a deployment that stays whole, one fault after the other."""
-    with faulty(cluster, tmp_path_factory.mktemp("faults")) as found:
-        yield found
+    with faulty(cluster, tmp_path_factory.mktemp("faults")) as instance:
+        yield instance
 
 
 @pytest.mark.usefixtures("machine")
 @pytest.mark.thorough
-def test_kill_9_under_a_torn_transaction_costs_no_acknowledged_job(redis, tmp_path, tell):
+def test_kill_9_under_a_torn_transaction_costs_no_acknowledged_job(redis, tmp_path, report_metrics):
     twice = msgspec.structs.replace(SCENARIO, rounds=2, observe=0.0)
-    before, mended = redis.status()["restartCount"], []
+    before, repairs = redis.status()["restartCount"], []
 
     class Noted(TornAndKilled):
         def undo(self, number, seconds):
             served = super().undo(number, seconds)
-            mended.extend(re.findall(r"^mended: cut \d+ bytes .*", redis.log(), re.MULTILINE))
+            repairs.extend(re.findall(r"^mended: cut \d+ bytes .*", redis.log(), re.MULTILINE))
             return served
 
     outcome = under_load(redis, tmp_path, lambda _on, _run: Noted(redis), twice)
-    assert redis.status()["restartCount"] - before == len(mended) == 2
-    tell(line("kill -9 with a torn transaction, twice", outcome))
+    assert redis.status()["restartCount"] - before == len(repairs) == 2
+    report_metrics(line("kill -9 with a torn transaction, twice", outcome))
     holds(outcome)
 
 
 @pytest.mark.thorough
-def test_a_changed_configuration_costs_no_acknowledged_job(redis, tmp_path, tell):
+def test_a_changed_configuration_costs_no_acknowledged_job(redis, tmp_path, report_metrics):
     before = redis.uid()
     always = "persistence: {fsync: always}\n"
     outcome = under_load(redis, tmp_path, act(lambda: redis.apply(always)))
     assert redis.uid() != before
     assert redis.says("CONFIG", "GET", "appendfsync").split() == ["appendfsync", "always"]
-    tell(line("configuration roll", outcome))
+    report_metrics(line("configuration roll", outcome))
     holds(outcome)
 
 
 @pytest.mark.thorough
-def test_counts_jobs_lost_to_a_fault(redis, tmp_path, tell):
+def test_counts_jobs_lost_to_a_fault(redis, tmp_path, report_metrics):
     delayed = msgspec.structs.replace(LOAD, longest_delay=5000)
     scenario = msgspec.structs.replace(SCENARIO, load=delayed)
     outcome = under_load(redis, tmp_path, act(lambda: redis.says("FLUSHALL")), scenario)
-    tell(line("FLUSHALL, which no promise covers", outcome))
+    report_metrics(line("FLUSHALL, which no promise covers", outcome))
     assert outcome.account
-    fates = outcome.account.fates
+    fates = outcome.account.outcome_counts
     assert outcome.verdict is Verdict.FAIL
     assert fates[Fate.LOST] > 0
     assert fates[Fate.LOST] + fates[Fate.PROCESSED] == len(outcome.account.entries)
 
 
-@pytest.mark.alone  # a busy machine fills it too slowly
+@pytest.mark.masters_without_replicas  # a busy machine fills it too slowly
 @pytest.mark.thorough
-def test_full_memory_drains_without_an_oom_kill(cluster, tmp_path, tell):
+def test_full_memory_drains_without_an_oom_kill(cluster, tmp_path, report_metrics):
     kinds = (JobKind.PLAIN, JobKind.FLOW)
     heavy = msgspec.structs.replace(
         LOAD, rate=40.0, filling=FILLING, work=200, jobs_at_once=3, mix=kinds
@@ -109,7 +109,7 @@ def test_full_memory_drains_without_an_oom_kill(cluster, tmp_path, tell):
     with faulty(cluster, tmp_path, "memory: {limit: 64Mi}\n") as redis:
         outcome = under_load(redis, tmp_path, fill, filling)
         status = redis.status()
-    tell(line("memory full", outcome))
+    report_metrics(line("memory full", outcome))
     assert (outcome.figures["refused"] or 0) >= REFUSED
     assert (status["restartCount"], status["lastState"]) == (0, {})
     holds(outcome)

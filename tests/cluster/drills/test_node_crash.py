@@ -25,11 +25,11 @@ def cluster(cluster):
 @pytest.fixture(scope="module")
 def redis(cluster, tmp_path_factory):
     """Give a deployment whose node loses its power twice."""
-    with faulty(cluster, tmp_path_factory.mktemp("crashes")) as found:
-        yield found
+    with faulty(cluster, tmp_path_factory.mktemp("crashes")) as instance:
+        yield instance
 
 
-def test_a_crashed_node_costs_no_acknowledged_job(redis, machine, tell):
+def test_a_crashed_node_costs_no_acknowledged_job(redis, machine, report_metrics):
     before = redis.uid()
     with marked_node(redis) as node:
         machine.watch(node)
@@ -39,8 +39,8 @@ def test_a_crashed_node_costs_no_acknowledged_job(redis, machine, tell):
     assert (redis.uid() != before, now_on != node) == (True, True)
     is_well(redis, node)
     figures = drilled.run["figures"]
-    tell(drilled.line("node-crash"))
-    tell(
+    report_metrics(drilled.line("node-crash"))
+    report_metrics(
         f"node-crash, from the word that it is off until it serves: {figures['longest_move']:.1f}s"
     )
 
@@ -59,16 +59,16 @@ def test_killed_drill_is_undone(redis, machine):
         os.kill(drilling.pid, signal.SIGKILL)
         drilling.wait()
     assert left(redis)
-    refused = sturdis(*typed(redis, "pod-delete"))
-    assert (refused.returncode, error_code(refused)) == (16, "drill.left_behind")
+    result = sturdis(*typed(redis, "pod-delete"))
+    assert (result.returncode, error_code(result)) == (16, "drill.left_behind")
     undone = sturdis("drill", "undo", "--json", timeout=200)
     assert undone.returncode == 0, undone.stderr
     assert len(json.loads(undone.stdout)["undone"]) == 5
     assert left(redis) == []
     is_well(redis, node)
     cluster.wait_ready(redis.namespace, NAME)
-    again = sturdis("drill", "undo")
-    assert (again.returncode, again.stdout) == (0, "Nothing to undo.\n")
+    rerun = sturdis("drill", "undo")
+    assert (rerun.returncode, rerun.stdout) == (0, "Nothing to undo.\n")
 
 
 def is_well(redis: Faulty, node: str) -> None:

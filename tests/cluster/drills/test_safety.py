@@ -30,8 +30,8 @@ STEADY = {"steady": {"acknowledged": 1, "processed": 0}}
 @pytest.fixture(scope="module")
 def redis(cluster, tmp_path_factory):
     """Give a deployment that stays whole."""
-    with faulty(cluster, tmp_path_factory.mktemp("safety")) as found:
-        yield found
+    with faulty(cluster, tmp_path_factory.mktemp("safety")) as instance:
+        yield instance
 
 
 @dataclass
@@ -46,9 +46,9 @@ class Hands:
         hooks_file, file = self.folder / "hooks.yaml", self.folder / "drill.yaml"
         images = {"images": {"python": "cluster.test/bullmq-python:1"}}
         hooks_file.write_text(json.dumps(hooks | images))
-        told = {"name": "of-a-test", "hypothesis": "It holds.", "undo": "It is mended."}
+        description = {"name": "of-a-test", "hypothesis": "It holds.", "undo": "It is mended."}
         once = {"needs": [], "rounds": 1, "under_load": [0, 0]}
-        file.write_text(json.dumps(told | once | fields))
+        file.write_text(json.dumps(description | once | fields))
         return (str(file), "--hooks", str(hooks_file))
 
     def drill(self, hooks, **fields):
@@ -56,7 +56,7 @@ class Hands:
 
 
 @pytest.fixture
-def hands(redis, tmp_path):
+def drill_files(redis, tmp_path):
     return Hands(redis, tmp_path)
 
 
@@ -75,11 +75,11 @@ def test_injects_no_fault_after_the_label_is_removed(redis, tmp_path):
     assert "is not marked for drills" in str(outcome.reasons)
 
 
-def test_unmarked_node_is_not_powered_off(redis, hands, tmp_path):
+def test_unmarked_node_is_not_powered_off(redis, drill_files, tmp_path):
     crash = {"node-crash": ["touch", "off"], "node-return": ["touch", "on"]}
-    refused = hands.drill(crash, **(KILL | {"fault": {"kind": "node-crash"}}))
-    assert (refused.status, refused.run["verdict"]) == (3, "unknown")
-    assert "is not marked for drills" in refused.run["reasons"][0]["what"]
+    result = drill_files.drill(crash, **(KILL | {"fault": {"kind": "node-crash"}}))
+    assert (result.status, result.run["verdict"]) == (3, "unknown")
+    assert "is not marked for drills" in result.run["reasons"][0]["what"]
     broken = []
     scenario = msgspec.structs.replace(UNLOADED, fault=NodeCrash())
     with pytest.raises(DrillError) as error:
@@ -97,43 +97,45 @@ def test_unmarked_node_is_not_powered_off(redis, hands, tmp_path):
     ],
 )
 @pytest.mark.thorough
-def test_reports_failing_or_ineffective_hook(hook, told, redis, hands):
+def test_reports_failing_or_ineffective_hook(hook, told, redis, drill_files):
     before = redis.status()["containerID"]
-    drilled = hands.drill({"kill": hook}, **KILL)
+    drilled = drill_files.drill({"kill": hook}, **KILL)
     assert (drilled.status, drilled.run["verdict"]) == (3, "unknown")
     assert told in str(drilled.run["reasons"])
     assert redis.status()["containerID"] == before
 
 
 @pytest.mark.thorough
-def test_graceful_shutdown_does_not_count_as_a_kill(redis, hands):
+def test_graceful_shutdown_does_not_count_as_a_kill(redis, drill_files):
     kubectl = f"{redis.deployed.cluster.program} --context {redis.deployed.cluster.context}"
-    asked = f"{kubectl} exec -n {{namespace}} {{pod}} -c redis -- redis-cli shutdown || true"
-    drilled = hands.drill({"kill": ["sh", "-c", asked]}, **KILL)
+    command = f"{kubectl} exec -n {{namespace}} {{pod}} -c redis -- redis-cli shutdown || true"
+    drilled = drill_files.drill({"kill": ["sh", "-c", command]}, **KILL)
     assert drilled.status == 1, drilled.run["reasons"]
     assert drilled.run["figures"]["kills"] == 0
 
 
 @pytest.mark.thorough
-def test_reports_ineffective_partition(hands):
+def test_reports_ineffective_partition(drill_files):
     fault, expect = {"kind": "partition", "seconds": 1}, {"figures": {"unmet": {"equals": 0}}}
-    drilled = hands.drill(placed(hands), fault=fault, expect=expect, **STEADY)
+    drilled = drill_files.drill(placed(drill_files), fault=fault, expect=expect, **STEADY)
     assert (drilled.status, drilled.run["figures"]["unmet"]) == (3, 1)
 
 
-def test_ctrl_c_undoes_the_fault_and_cleans_up(redis, hands):
-    words = hands.typed(placed(hands), fault={"kind": "partition", "seconds": 600}, **STEADY)
-    command = [*STURDIS, *typed(redis, words[0], hooks=False), *words[1:]]
+def test_ctrl_c_undoes_the_fault_and_cleans_up(redis, drill_files):
+    args = drill_files.typed(
+        placed(drill_files), fault={"kind": "partition", "seconds": 600}, **STEADY
+    )
+    command = [*STURDIS, *typed(redis, args[0], hooks=False), *args[1:]]
     drilling = subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True)
-    wait_until(lambda: any(hands.folder.glob("cut-*")), "the fault is injected", seconds=120)
+    wait_until(lambda: any(drill_files.folder.glob("cut-*")), "the fault is injected", seconds=120)
     drilling.send_signal(signal.SIGINT)
     assert drilling.wait() == 130
-    assert list(hands.folder.glob("joined-*"))
+    assert list(drill_files.folder.glob("joined-*"))
     assert left(redis) == []
     undo = sturdis("drill", "undo")
     assert (undo.returncode, undo.stdout) == (0, "Nothing to undo.\n")
 
 
-def placed(hands):
+def placed(drill_files):
     """Give the hooks that drop nothing, with their files in the test's folder."""
-    return {key: [touch, str(hands.folder / name)] for key, (touch, name) in CUT.items()}
+    return {key: [touch, str(drill_files.folder / name)] for key, (touch, name) in CUT.items()}

@@ -77,9 +77,9 @@ def _do(words: list[str]) -> None:
             needs.check_images()
             sys.stdout.writelines(f"{archive}\n" for archive in images.make(_tell))
         case [verb, name] if verb in TO_NODES:
-            do, told = TO_NODES[verb]
+            do, message = TO_NODES[verb]
             do(node_named(name))
-            _tell(told.format(name))
+            _tell(message.format(name))
         case [verb, name] if verb in TO_SERVERS:
             TO_SERVERS[verb](name)
         case _:
@@ -107,13 +107,15 @@ def _env() -> None:
     path = os.environ.get("PATH", "").split(":")
     if str(COMMANDS) not in path:
         path.insert(0, str(COMMANDS))
-    said = {
+    variables = {
         "KUBECONFIG": str(KUBECONFIG),
         "PATH": ":".join(path),
         "STURDIS_DRILL_HOOKS": str(HOOKS),
         "STURDIS_SPEC": str(SPEC),  # the default deployment with an image that is there
     }
-    sys.stdout.writelines(f"export {name}={shlex.quote(value)}\n" for name, value in said.items())
+    sys.stdout.writelines(
+        f"export {name}={shlex.quote(value)}\n" for name, value in variables.items()
+    )
 
 
 def _tell(text: str) -> None:

@@ -67,10 +67,10 @@ class Layer:
         """Add a directory recursively."""
         for folder, folders, files in os.walk(host):
             folders.sort()
-            at = Path(inside, Path(folder).relative_to(host))
-            self.folder(str(at))
+            destination = Path(inside, Path(folder).relative_to(host))
+            self.folder(str(destination))
             for name in sorted(files):
-                self.file(str(at / name), Path(folder, name))
+                self.file(str(destination / name), Path(folder, name))
 
     def _add(self, entry: tarfile.TarInfo, content: bytes | Path = b"") -> None:
         if entry.name in self._seen:
@@ -89,8 +89,8 @@ def merged(path: str) -> str:
 @cache
 def libraries(program: Path) -> tuple[str, ...]:
     """Return a binary's shared libraries and loader, or nothing if it is static."""
-    told = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
-    return tuple(os.path.normpath(word) for word in told.split() if word.startswith("/"))
+    output = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
+    return tuple(os.path.normpath(word) for word in output.split() if word.startswith("/"))
 
 
 @dataclass(frozen=True)
@@ -139,11 +139,11 @@ def write(path: Path, name: str, layers: Sequence[io.BufferedIOBase], config: Co
     with tarfile.open(partial, mode="w") as tar:
         archive = Archive(tar)
         contents = [archive.blob("layer.v1.tar", layer) for layer in layers]
-        told = _described(config, [content["digest"] for content in contents])
+        image_config = _described(config, [content["digest"] for content in contents])
         manifest = {
             "schemaVersion": 2,
             "mediaType": f"{MEDIA}.manifest.v1+json",
-            "config": archive.json_blob("config.v1", told),
+            "config": archive.json_blob("config.v1", image_config),
             "layers": contents,
         }
         entry = archive.json_blob("manifest.v1", manifest)

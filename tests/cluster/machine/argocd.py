@@ -105,9 +105,9 @@ def _apply(*objects: dict[str, Any]) -> None:
 
 
 def _start_redis(folder: Path) -> None:
-    words = ("--port", str(PORTS["redis"]), "--bind", "127.0.0.1", "--save", "", "--dir", folder)
+    args = ("--port", str(PORTS["redis"]), "--bind", "127.0.0.1", "--save", "", "--dir", folder)
     # A title would overwrite the environment, by which it is found and ended.
-    processes.spawn("argocd-redis", MEMBER, "redis-server", *words, "--set-proc-title", "no")
+    processes.spawn("argocd-redis", MEMBER, "redis-server", *args, "--set-proc-title", "no")
     processes.wait("Argo CD's Redis listens", lambda: _listens("redis"))
 
 
@@ -132,5 +132,5 @@ def _spawn(built: Path, name: str, *options: str) -> None:
 
 
 def _listens(name: str) -> bool:
-    with socket.socket() as asked:
-        return asked.connect_ex(("127.0.0.1", PORTS[name])) == 0
+    with socket.socket() as sock:
+        return sock.connect_ex(("127.0.0.1", PORTS[name])) == 0

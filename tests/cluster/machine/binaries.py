@@ -47,9 +47,9 @@ class Kit:
     @cached_property
     def key(self) -> str:
         """A cache key derived from the build inputs."""
-        told = (FLAGS, self.programs, self.crds, self.packages, self.compiler)
+        settings = (FLAGS, self.programs, self.crds, self.packages, self.compiler)
         sources = sorted(path for path in self.module.rglob("*") if path.is_file())
-        return key_of([repr(told).encode(), *(path.read_bytes() for path in sources)])
+        return key_of([repr(settings).encode(), *(path.read_bytes() for path in sources)])
 
 
 CLUSTER = Kit(
@@ -181,14 +181,14 @@ def _build(kit: Kit, package: str, target: Path, names: tuple[str, ...]) -> None
     memory = {"GOGC": "off", "GOMEMLIMIT": "1GiB"}
     environment = os.environ | memory | {"CGO_ENABLED": "0", "GOFLAGS": FLAGS}
     flags = ("-gcflags", kit.compiler, "-ldflags", f"-s -w {_stamp()}")
-    done = subprocess.run(
+    result = subprocess.run(
         ["go", "build", *flags, "-o", partial, package],
         cwd=kit.module, env=environment, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    if done.returncode:
+    if result.returncode:
         raise MachineError(
             f"{first.name} was not built",
-            why=done.stderr.strip()[-800:],
+            why=result.stderr.strip()[-800:],
             do="check `go version` (1.26 or newer), GOPROXY and the disk, then make cluster",
         )
     for other in others:
@@ -200,39 +200,39 @@ def _build(kit: Kit, package: str, target: Path, names: tuple[str, ...]) -> None
 def _stamp() -> str:
     """Return the linker's flags that tell Kubernetes its own version."""
     version = _version("k8s.io/kubernetes")
-    at = "-X k8s.io/component-base/version"
-    return f"{at}.gitVersion={version} {at}.gitMajor=1 {at}.gitMinor={version.split('.')[1]}"
+    flag = "-X k8s.io/component-base/version"
+    return f"{flag}.gitVersion={version} {flag}.gitMajor=1 {flag}.gitMinor={version.split('.')[1]}"
 
 
 def _version(module: str) -> str:
     """Return the version of a module pinned in go.mod."""
     lock = (CLUSTER.module / "go.mod").read_text()
-    found = re.search(rf"(?m)^\t{re.escape(module)} (v\S+)", lock)
-    assert found is not None, f"{CLUSTER.module} does not lock {module}"
-    return found[1]
+    match = re.search(rf"(?m)^\t{re.escape(module)} (v\S+)", lock)
+    assert match is not None, f"{CLUSTER.module} does not lock {module}"
+    return match[1]
 
 
 def crds(target: Path, kit: Kit = CLUSTER) -> Path:
     """Return the folder of the manifests in `target`; they come out of their modules."""
-    found = target / "crds"
-    if not found.exists():
+    crd_dir = target / "crds"
+    if not crd_dir.exists():
         partial = target / "crds.partial"
         partial.mkdir()
         for module, files in kit.crds.items():
             source = _downloaded(module)
             for file in files:
                 shutil.copyfile(source / file, partial / Path(file).name)
-        partial.rename(found)
-    return found
+        partial.rename(crd_dir)
+    return crd_dir
 
 
 def _downloaded(module: str) -> Path:
     """Download and verify a pinned Go module, and return its cache directory."""
     named = f"{module}@{_version(module)}"
-    told = processes.run("go", "mod", "download", "-json", named, cwd=CLUSTER.module)
-    found = re.search(r'"Dir": "([^"]+)"', told)
-    assert found is not None, f"go told no folder for {module}"
-    return Path(found[1])
+    output = processes.run("go", "mod", "download", "-json", named, cwd=CLUSTER.module)
+    match = re.search(r'"Dir": "([^"]+)"', output)
+    assert match is not None, f"go told no folder for {module}"
+    return Path(match[1])
 
 
 def _keep_only(target: Path) -> None:

@@ -47,9 +47,9 @@ def is_up() -> bool:
     return UP.exists() and control_plane.serves()
 
 
-def kubectl(*words: str | Path, given: str | None = None) -> str:
+def kubectl(*args: str | Path, given: str | None = None) -> str:
     """Run kubectl as the cluster administrator and return its output."""
-    return processes.run(KUBECTL, f"--kubeconfig={AGENTS_KUBECONFIG}", *words, given=given)
+    return processes.run(KUBECTL, f"--kubeconfig={AGENTS_KUBECONFIG}", *args, given=given)
 
 
 def up(say: Callable[[str], None]) -> None:
@@ -132,8 +132,8 @@ def _start(built: Path, archives: list[Path]) -> None:
         nodes.start(node, built)
     for part in ("claims", "volumes", "pods"):
         command = (sys.executable, "-m", "tests.cluster.machine.longhorn", part)
-        found = {"PYTHONPATH": str(ROOT)}
-        processes.spawn(f"longhorn-{part}", processes.CONTROL, *command, env=found)
+        env = {"PYTHONPATH": str(ROOT)}
+        processes.spawn(f"longhorn-{part}", processes.CONTROL, *command, env=env)
     for manifests in (MANIFESTS, built / "crds"):
         kubectl("apply", "--server-side", "-f", manifests)
     kubectl("wait", "crd/settings.longhorn.io", "--for=condition=Established", TIMEOUT)

@@ -51,12 +51,12 @@ def start(binaries: Path) -> None:
 
 def serves() -> bool:
     """Whether the API server is ready."""
-    asked = subprocess.run(
+    result = subprocess.run(
         [KUBECTL, f"--kubeconfig={AGENTS_KUBECONFIG}", "get", "--raw", "/readyz",
          "--request-timeout=5s"],
         capture_output=True, check=False,
     )  # fmt: skip
-    return asked.stdout.strip() == b"ok"
+    return result.stdout.strip() == b"ok"
 
 
 def remove_bridge() -> None:

@@ -41,8 +41,8 @@ def make() -> None:
     _make_kubeconfigs()
 
 
-def _openssl(*words: str | Path) -> None:
-    processes.run("openssl", *words)
+def _openssl(*args: str | Path) -> None:
+    processes.run("openssl", *args)
 
 
 def _make_kubeconfigs() -> None:

@@ -65,8 +65,8 @@ class Image:
         recipe = (Path(archives.__file__), Path(__file__))
         inputs = (*self.inputs, *(self.base.inputs if self.base else ()))
         # Hash the contents, because modification times differ between clones.
-        found = [part for one in inputs for part in (_inside(one), one.read_bytes())]
-        key = key_of([*(one.read_bytes() for one in recipe), *found])
+        parts = [part for path in inputs for part in (_inside(path), path.read_bytes())]
+        key = key_of([*(path.read_bytes() for path in recipe), *parts])
         return CACHE / "images" / f"{re.sub('[/:]', '-', self.name)}-{key}.tar"
 
 
@@ -85,18 +85,18 @@ def make(say: Callable[[str], None], binaries: Path | None = None) -> list[Path]
     Raises:
         MachineError: A program is not the version that the image is named for.
     """
-    made = []
+    paths = []
     for image in [*(_of_the_cluster(binaries) if binaries else ()), *of_the_tests()]:
         path = image.archive
         path.parent.mkdir(parents=True, exist_ok=True)
         if not path.exists():
             _write(image, path)
             say(f"made {image.name}, {path.stat().st_size / 1e6:.0f} MB")
-        made.append(path)
+        paths.append(path)
     if binaries:
-        for other in set((CACHE / "images").iterdir()) - set(made):
+        for other in set((CACHE / "images").iterdir()) - set(paths):
             other.unlink()
-    return made
+    return paths
 
 
 def _write(image: Image, path: Path) -> None:
@@ -268,10 +268,10 @@ def _client(layer: Layer) -> None:
 
 def _is_version(image: str, program: Path) -> None:
     version = image.rpartition(":")[2]
-    told = subprocess.run([program, "--version"], capture_output=True, text=True, check=False)
-    if f"v={version} " not in told.stdout:
+    result = subprocess.run([program, "--version"], capture_output=True, text=True, check=False)
+    if f"v={version} " not in result.stdout:
         raise MachineError(
             f"the image {image} cannot be made",
-            why=f"{program} says {told.stdout.strip() or told.stderr.strip()}",
+            why=f"{program} says {result.stdout.strip() or result.stderr.strip()}",
             do="name its version in tests/cluster/machine/images.py and tests/cluster/sturdis.yaml",
         )

@@ -99,14 +99,14 @@ def _grow(client: Client, claim: PersistentVolumeClaim) -> None:
     assert claim.metadata is not None
     assert claim.spec is not None
     assert claim.status is not None
-    wanted, has = _wanted(claim), (claim.status.capacity or {}).get("storage", "0")
-    if _bytes(wanted) <= _bytes(has):
+    requested, capacity = _wanted(claim), (claim.status.capacity or {}).get("storage", "0")
+    if _bytes(requested) <= _bytes(capacity):
         return
-    grown = {"spec": {"capacity": {"storage": wanted}}}
+    grown = {"spec": {"capacity": {"storage": requested}}}
     client.patch(PersistentVolume, str(claim.spec.volumeName), grown)
-    said = {"status": {"capacity": {"storage": wanted}, "conditions": []}}
+    status_patch = {"status": {"capacity": {"storage": requested}, "conditions": []}}
     name, namespace = str(claim.metadata.name), str(claim.metadata.namespace)
-    client.patch(PersistentVolumeClaimStatus, name, said, namespace=namespace)
+    client.patch(PersistentVolumeClaimStatus, name, status_patch, namespace=namespace)
 
 
 def reclaim(client: Client, volume: PersistentVolume) -> None:

@@ -52,7 +52,7 @@ def stop() -> None:
 
 def _serves() -> bool:
     try:
-        with urllib.request.urlopen(f"http://{ADDRESS}/healthz", timeout=5) as answer:
-            return bool(answer.status == 200)
+        with urllib.request.urlopen(f"http://{ADDRESS}/healthz", timeout=5) as response:
+            return bool(response.status == 200)
     except (URLError, OSError):
         return False

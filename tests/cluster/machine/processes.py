@@ -31,18 +31,18 @@ def run(*command: str | Path, given: str | None = None, cwd: Path | None = None)
     Raises:
         MachineError: It failed; its last lines are told.
     """
-    done = subprocess.run(
+    result = subprocess.run(
         command, input=given, capture_output=True, text=True, check=False, cwd=cwd
     )
-    if done.returncode:
-        lines = (done.stderr or done.stdout).strip().splitlines()[-8:]
-        shown = " ".join(str(word) for word in command)
+    if result.returncode:
+        lines = (result.stderr or result.stdout).strip().splitlines()[-8:]
+        command_line = " ".join(str(word) for word in command)
         raise MachineError(
-            f"this ended with {done.returncode}: {shown}",
+            f"this ended with {result.returncode}: {command_line}",
             why="\n       ".join(lines) or "it printed nothing",
             do="mend that, then run make again",
         )
-    return done.stdout
+    return result.stdout
 
 
 def spawn(
@@ -70,7 +70,10 @@ def members(member: str | None = None) -> Iterator[int]:
     for process in Path("/proc").glob("[0-9]*"):
         try:
             environment = (process / "environ").read_bytes().split(b"\0")
-            is_marked = any(one == mark if member else one.startswith(mark) for one in environment)
+            is_marked = any(
+                variable == mark if member else variable.startswith(mark)
+                for variable in environment
+            )
             if is_marked or cgroup in (process / "cgroup").read_text():
                 yield int(process.name)
         except OSError:

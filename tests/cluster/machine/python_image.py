@@ -41,8 +41,8 @@ def fill(layer: Layer) -> None:
 
 def source() -> list[Path]:
     """Return the files of Sturdis itself."""
-    found = sorted(SOURCE.rglob("*"))
-    return [path for path in found if path.is_file() and "__pycache__" not in path.parts]
+    paths = sorted(SOURCE.rglob("*"))
+    return [path for path in paths if path.is_file() and "__pycache__" not in path.parts]
 
 
 def add_sturdis(layer: Layer) -> None:

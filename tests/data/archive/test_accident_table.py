@@ -58,17 +58,17 @@ def clean(name):
 
 
 ACCIDENTS = {
-    "flush": lambda site, _saved: site.server.call("FLUSHALL"),
-    "obliterate": lambda site, _saved: site.app(obliterate("mails")),
-    "drain": lambda site, _saved: site.app(drain("mails")),
-    "rollback": lambda site, saved: site.restart(saved),
-    "empty restart": lambda site, _saved: site.restart(),
-    "deleted hashes": lambda site, _saved: site.server.call(
+    "flush": lambda backup_env, _saved: backup_env.server.call("FLUSHALL"),
+    "obliterate": lambda backup_env, _saved: backup_env.app(obliterate("mails")),
+    "drain": lambda backup_env, _saved: backup_env.app(drain("mails")),
+    "rollback": lambda backup_env, saved: backup_env.restart(saved),
+    "empty restart": lambda backup_env, _saved: backup_env.restart(),
+    "deleted hashes": lambda backup_env, _saved: backup_env.server.call(
         "DEL", *(f"bull:mails:{job}" for job in range(1, 10))
     ),
-    "deleted list": lambda site, _saved: site.server.call("DEL", "bull:mails:wait"),
-    "remove": lambda site, _saved: site.app(remove("mails")),
-    "clean": lambda site, _saved: site.app(clean("mails")),
+    "deleted list": lambda backup_env, _saved: backup_env.server.call("DEL", "bull:mails:wait"),
+    "remove": lambda backup_env, _saved: backup_env.app(remove("mails")),
+    "clean": lambda backup_env, _saved: backup_env.app(clean("mails")),
 }
 
 TABLE = [
@@ -91,138 +91,143 @@ TABLE = [
 
 
 @pytest.fixture
-def site(request, tmp_path):
+def backup_env(request, tmp_path):
     with ExitStack() as stack:
         yield getattr(request, "param", Stream)(tmp_path, stack)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("site", KINDS, indirect=True)
+@pytest.mark.parametrize("backup_env", KINDS, indirect=True)
 @pytest.mark.parametrize(("accident", "has_unfinished", "lost"), TABLE)
-def test_only_unfinished_jobs_are_lost(site, accident, has_unfinished, lost):
-    site.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
-    saved = site.save()
+def test_only_unfinished_jobs_are_lost(backup_env, accident, has_unfinished, lost):
+    backup_env.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
+    saved = backup_env.save()
     is_restart = accident in ("rollback", "empty restart")
-    with site.backed_up():
-        site.app(finished("mails") + unfinished("mails") * has_unfinished)
-        site.catch_up()
+    with backup_env.backed_up():
+        backup_env.app(finished("mails") + unfinished("mails") * has_unfinished)
+        backup_env.catch_up()
         if not is_restart:
-            ACCIDENTS[accident](site, saved)
+            ACCIDENTS[accident](backup_env, saved)
     if is_restart:
-        ACCIDENTS[accident](site, saved)
-    is_held = bool(site.prune())
-    assert (site.losses(), is_held) == ([({"mails": lost}, False)] * bool(lost), bool(lost))
+        ACCIDENTS[accident](backup_env, saved)
+    is_held = bool(backup_env.prune())
+    assert (backup_env.losses(), is_held) == ([({"mails": lost}, False)] * bool(lost), bool(lost))
     if lost:
-        with site.backed_up():
-            (problem,) = site.status()["problems"]
-            site.follow_advice(problem)
-        assert site.unfinished("mails") == lost
-        assert (site.losses(), site.prune()) == ([], 0)
+        with backup_env.backed_up():
+            (problem,) = backup_env.status()["problems"]
+            backup_env.follow_advice(problem)
+        assert backup_env.unfinished("mails") == lost
+        assert (backup_env.losses(), backup_env.prune()) == ([], 0)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["bull", "bullmq-4", "bullmq-5"])
-def test_older_libraries_report_the_same_losses(site, package):
+def test_older_libraries_report_the_same_losses(backup_env, package):
     calls = {"gone": obliterate, "drained": drain, "removed": remove, "cleaned": clean}
     code = [finished(name) + unfinished(name) + call(name) for name, call in calls.items()]
-    with site.backed_up():
-        site.app("".join(code) + finished("done") + obliterate("done"), package)
+    with backup_env.backed_up():
+        backup_env.app("".join(code) + finished("done") + obliterate("done"), package)
     drained = 4 if package == "bull" else 6  # its `empty` leaves the hashes of delayed jobs
-    assert site.losses() == [({"gone": 6}, False), ({"drained": drained}, False)]
+    assert backup_env.losses() == [({"gone": 6}, False), ({"drained": drained}, False)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("site", KINDS, indirect=True)
+@pytest.mark.parametrize("backup_env", KINDS, indirect=True)
 @pytest.mark.parametrize(("call", "lost"), [(drain, 5), (remove, 0), (clean, 0)])
-def test_detects_losses_while_the_archiver_was_stopped(site, call, lost):
-    with site.backed_up():
-        site.app(unfinished("mails"))
-    site.app(finish("mails", 1) + call("mails") + add("mails", 1))
-    assert (site.prune(), site.losses()) == (bool(lost), [({"mails": lost}, False)] * bool(lost))
+def test_detects_losses_while_the_archiver_was_stopped(backup_env, call, lost):
+    with backup_env.backed_up():
+        backup_env.app(unfinished("mails"))
+    backup_env.app(finish("mails", 1) + call("mails") + add("mails", 1))
+    assert (backup_env.prune(), backup_env.losses()) == (
+        bool(lost),
+        [({"mails": lost}, False)] * bool(lost),
+    )
     if lost:
-        with site.backed_up():
-            site.follow_advice(site.status()["problems"][0])
-        assert (site.unfinished("mails"), site.losses()) == (lost + 1, [])
+        with backup_env.backed_up():
+            backup_env.follow_advice(backup_env.status()["problems"][0])
+        assert (backup_env.unfinished("mails"), backup_env.losses()) == (lost + 1, [])
 
 
 @pytest.mark.slow
-def test_a_running_archiver_reports_a_drain_and_its_undo(site):
-    with site.backed_up():
-        site.app(unfinished("mails") + drain("mails"))
-        notice = site.archiver.next(Shrunk)
+def test_a_running_archiver_reports_a_drain_and_its_undo(backup_env):
+    with backup_env.backed_up():
+        backup_env.app(unfinished("mails") + drain("mails"))
+        notice = backup_env.archiver.next(Shrunk)
         assert "the server has lost 6 jobs of mails in a drain" in notice.what
-        assert not site.archiver.is_healthy
-        listed = sturdis("archive", "missing", site.url, site.address)
-        rows = " ".join(listed.stdout.split())
-        assert (listed.returncode, " mails waiting 4 " in rows) == (1, True)
-        site.follow_advice(notice.do)
-        wait_until(lambda: site.archiver.is_healthy, "the archiver has seen the jobs")
+        assert not backup_env.archiver.is_healthy
+        result = sturdis("archive", "missing", backup_env.url, backup_env.address)
+        rows = " ".join(result.stdout.split())
+        assert (result.returncode, " mails waiting 4 " in rows) == (1, True)
+        backup_env.follow_advice(notice.do)
+        wait_until(lambda: backup_env.archiver.is_healthy, "the archiver has seen the jobs")
 
 
 @pytest.mark.slow
-def test_obliterate_reviewed_halfway_is_one_loss(site):
+def test_obliterate_reviewed_halfway_is_one_loss(backup_env):
     step = "await queue('mails').scripts.obliterate({ force: false, count: 4 });"
-    with site.backed_up():
-        site.app(unfinished("mails") + "await queue('mails').pause();" + step, "bullmq-5")
-        wait_until_stored(site.server)
+    with backup_env.backed_up():
+        backup_env.app(unfinished("mails") + "await queue('mails').pause();" + step, "bullmq-5")
+        wait_until_stored(backup_env.server)
         stored = review.Review()
-        review.update(site.store, stored, dict(site.store.objects()))
-        site.app(step, "bullmq-5")
-    review.update(site.store, stored, dict(site.store.objects()))
+        review.update(backup_env.store, stored, dict(backup_env.store.objects()))
+        backup_env.app(step, "bullmq-5")
+    review.update(backup_env.store, stored, dict(backup_env.store.objects()))
     (loss,) = stored.losses
-    (accident,) = log.accidents(site.address)
+    (accident,) = log.accidents(backup_env.address)
     assert (loss.cause, loss.position, loss.queues[0].jobs) == ("obliterate", accident.position, 6)
 
 
 @pytest.mark.slow
-def test_surviving_jobs_do_not_hide_drained_ones(site):
+def test_surviving_jobs_do_not_hide_drained_ones(backup_env):
     bulk = "[0, 0, 1e7, 1e7].map((delay) => ({ name: 'job', opts: { timestamp: now, delay } }))"
-    with site.backed_up():
-        site.app(f"const now = Date.now(); await queue('mails').addBulk({bulk});")
-        site.app("await queue('mails').drain();")
-    site.restart(site.save())
-    assert (site.prune(), site.losses()) == (1, [({"mails": 2}, False)])
+    with backup_env.backed_up():
+        backup_env.app(f"const now = Date.now(); await queue('mails').addBulk({bulk});")
+        backup_env.app("await queue('mails').drain();")
+    backup_env.restart(backup_env.save())
+    assert (backup_env.prune(), backup_env.losses()) == (1, [({"mails": 2}, False)])
 
 
 @pytest.mark.slow
-def test_restored_jobs_that_are_drained_again_are_lost_again(site):
-    with site.backed_up():
-        site.app(unfinished("mails") + drain("mails"))
-        site.follow_advice(site.status()["problems"][0])
-        site.app(drain("mails"))
-    site.restart(site.save())
-    assert (site.prune(), site.losses()) == (1, [({"mails": 6}, False)])
+def test_restored_jobs_that_are_drained_again_are_lost_again(backup_env):
+    with backup_env.backed_up():
+        backup_env.app(unfinished("mails") + drain("mails"))
+        backup_env.follow_advice(backup_env.status()["problems"][0])
+        backup_env.app(drain("mails"))
+    backup_env.restart(backup_env.save())
+    assert (backup_env.prune(), backup_env.losses()) == (1, [({"mails": 6}, False)])
 
 
 @pytest.mark.slow
-def test_keeps_the_snapshot_from_before_a_drain(site):
-    with site.backed_up():
-        site.app(unfinished("mails") + drain("mails"))
-    (chain,) = segments.chains(site.store)
-    assert sturdis("archive", "snapshot", site.address).returncode == 0
-    assert run.remove_expired(site.store, clock.now_ms() + HOUR_MS, print).held_by
-    assert segments.chains(site.store)[0].snapshots[0] == chain.snapshots[0]
+def test_keeps_the_snapshot_from_before_a_drain(backup_env):
+    with backup_env.backed_up():
+        backup_env.app(unfinished("mails") + drain("mails"))
+    (chain,) = segments.chains(backup_env.store)
+    assert sturdis("archive", "snapshot", backup_env.address).returncode == 0
+    assert run.remove_expired(backup_env.store, clock.now_ms() + HOUR_MS, print).held_by
+    assert segments.chains(backup_env.store)[0].snapshots[0] == chain.snapshots[0]
 
 
 @pytest.mark.slow
-def test_one_command_accepts_every_drain_of_a_queue(site):
-    with site.backed_up():
-        site.app((unfinished("nightly") + drain("nightly")) * 2 + add("mails", 1) + drain("mails"))
-        (note,) = site.status()["notes"]
+def test_one_command_accepts_every_drain_of_a_queue(backup_env):
+    with backup_env.backed_up():
+        backup_env.app(
+            (unfinished("nightly") + drain("nightly")) * 2 + add("mails", 1) + drain("mails")
+        )
+        (note,) = backup_env.status()["notes"]
     assert note.endswith("--expect bull:nightly:drained=on-purpose")
-    site.accept("--queue", "nightly")
-    assert site.losses() == [({"mails": 1}, False)]
-    site.accept()
-    site.accept("--queue", "nightly")  # as after a night on which the queue was empty
-    assert site.prune() == 0
+    backup_env.accept("--queue", "nightly")
+    assert backup_env.losses() == [({"mails": 1}, False)]
+    backup_env.accept()
+    backup_env.accept("--queue", "nightly")  # as after a night on which the queue was empty
+    assert backup_env.prune() == 0
 
 
 @pytest.mark.slow
-def test_an_earlier_release_cannot_forget_a_drain(site):
-    with site.backed_up():
-        site.app(unfinished("mails") + drain("mails"))
-        site.archiver.next(Shrunk)
-    content = b"".join(segments.decompress(layout.REVIEW, site.store.read(layout.REVIEW)))
+def test_an_earlier_release_cannot_forget_a_drain(backup_env):
+    with backup_env.backed_up():
+        backup_env.app(unfinished("mails") + drain("mails"))
+        backup_env.archiver.next(Shrunk)
+    content = b"".join(segments.decompress(layout.REVIEW, backup_env.store.read(layout.REVIEW)))
     assert b'"format":2' in content
 
 
@@ -249,9 +254,9 @@ await q.removeJobScheduler('tick');
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("site", KINDS, indirect=True)
-def test_ordinary_work_is_no_loss(site):
-    with site.backed_up():
-        site.app(f"{{ {WORK} {WORK_OFF} }} {{ {WORK} }}")
-    site.app(WORK + WORK_OFF)  # in a gap
-    assert (site.prune(), site.losses()) == (0, [])
+@pytest.mark.parametrize("backup_env", KINDS, indirect=True)
+def test_ordinary_work_is_no_loss(backup_env):
+    with backup_env.backed_up():
+        backup_env.app(f"{{ {WORK} {WORK_OFF} }} {{ {WORK} }}")
+    backup_env.app(WORK + WORK_OFF)  # in a gap
+    assert (backup_env.prune(), backup_env.losses()) == (0, [])

@@ -71,9 +71,9 @@ def wait_until_linked(replica) -> None:
 
 def write(server, number: int) -> None:
     """Write binary data to one of three databases, directly and from a script."""
-    with Link(Address(LOOPBACK, server.port, db=number % 3)) as link:
-        link.call("EVAL", TWO_WRITES, 1, f"key:{number % 7}", bytes(range(256)) * (number % 5))
-        link.call("RPUSH", b"\r\n*1\r\n$4\r\nPING\r\n\xff", number)
+    with Link(Address(LOOPBACK, server.port, db=number % 3)) as conn:
+        conn.call("EVAL", TWO_WRITES, 1, f"key:{number % 7}", bytes(range(256)) * (number % 5))
+        conn.call("RPUSH", b"\r\n*1\r\n$4\r\nPING\r\n\xff", number)
 
 
 @pytest.mark.parametrize("program", SERVERS)
@@ -94,10 +94,10 @@ def test_restores_any_point_in_time_exactly(program, store, tmp_path):
     chosen = random.sample(moments, 4)
     for offset, expected in chosen:
         folder = tmp_path / str(offset)
-        with restored(store, str(offset), folder, program, pause=False) as again:
-            assert digest(again) == expected, offset
-    with restored(store, "latest", tmp_path / "latest", program) as again:
-        assert digest(again) == last
+        with restored(store, str(offset), folder, program, pause=False) as restored_server:
+            assert digest(restored_server) == expected, offset
+    with restored(store, "latest", tmp_path / "latest", program) as restored_server:
+        assert digest(restored_server) == last
 
 
 @pytest.mark.slow
@@ -113,12 +113,12 @@ def test_no_stored_job_is_lost_when_server_and_archiver_are_killed(language, sto
             assert archiver.stdout is not None
             next(line for line in archiver.stdout if b"archive-following" in line)
             loads.wait_for_events(log, Acknowledged, 200)
-            known = {one.uuid for one in event_log.read(log) if isinstance(one, Acknowledged)}
+            known = {event.uuid for event in event_log.read(log) if isinstance(event, Acknowledged)}
             wait_until_stored(server)
             server.kill()
             archiver.kill()
-    with restored(store, "latest", tmp_path / "back") as again:
-        account = loads.account(Address(LOOPBACK, again.port), log)
+    with restored(store, "latest", tmp_path / "back") as restored_server:
+        account = loads.account(Address(LOOPBACK, restored_server.port), log)
     assert known
     assert known.isdisjoint(loss.entry.uuid for loss in ledger.losses(account))
 
@@ -145,17 +145,17 @@ def test_a_restart_begins_a_chain_and_both_are_kept(store, tmp_path):
     first, last = run.list_chains(str(store))
     assert not first.problems
     assert not last.problems
-    with pytest.raises(ArchiveError, match="cannot restore this point") as ambiguous:
+    with pytest.raises(ArchiveError, match="cannot restore this point") as exc_info:
         restore(store, str(end), tmp_path / "which")
-    assert f"--to {first.positions[1]}" in ambiguous.value.do
-    with restored(store, "latest", tmp_path / "latest") as again:
-        assert digest(again) == after
+    assert f"--to {first.positions[1]}" in exc_info.value.do
+    with restored(store, "latest", tmp_path / "latest") as restored_server:
+        assert digest(restored_server) == after
     moment = layout.shown_time(first.end_ms)
-    with restored(store, moment, tmp_path / "before", pause=False) as again:
-        assert digest(again) == before
+    with restored(store, moment, tmp_path / "before", pause=False) as restored_server:
+        assert digest(restored_server) == before
     assert first.positions[1].endswith(f":{end}")
-    with restored(store, first.positions[1], tmp_path / "there", pause=False) as again:
-        assert digest(again) == before
+    with restored(store, first.positions[1], tmp_path / "there", pause=False) as restored_server:
+        assert digest(restored_server) == before
 
 
 def test_archiver_resumes_at_its_last_offset(store, tmp_path):
@@ -172,8 +172,8 @@ def test_archiver_resumes_at_its_last_offset(store, tmp_path):
             wait_until_stored(server)
         (chain,) = run.list_chains(str(store))
         assert not chain.problems
-        with restored(store, "latest", tmp_path / "latest") as again:
-            assert digest(again) == digest(server)
+        with restored(store, "latest", tmp_path / "latest") as restored_server:
+            assert digest(restored_server) == digest(server)
 
 
 def test_waiting_client_blocks_until_its_write_is_stored(store, tmp_path):
@@ -182,12 +182,12 @@ def test_waiting_client_blocks_until_its_write_is_stored(store, tmp_path):
         archiver.next(Followed)
         write(server, 1)
         write(server, 2)
-        with Link(Address(LOOPBACK, server.port), reply_seconds=None) as link:
-            link.call("SET", "durable", "yes")
-            assert link.call("WAIT", 1, 0) == 1
+        with Link(Address(LOOPBACK, server.port), reply_seconds=None) as conn:
+            conn.call("SET", "durable", "yes")
+            assert conn.call("WAIT", 1, 0) == 1
         # read while the archiver runs: it has not been asked to store the rest
-        with restored(store, "latest", tmp_path / "latest") as again:
-            assert again.call("GET", "durable") == b"yes"
+        with restored(store, "latest", tmp_path / "latest") as restored_server:
+            assert restored_server.call("GET", "durable") == b"yes"
 
 
 def test_restores_flushed_data(store, tmp_path):
@@ -199,8 +199,8 @@ def test_restores_flushed_data(store, tmp_path):
             server.call("FLUSHALL")
             write(server, 2)
             wait_until_stored(server)
-        with restored(store, "before:flushall", tmp_path / "back", pause=False) as again:
-            assert digest(again) == before
+        with restored(store, "before:flushall", tmp_path / "back", pause=False) as restored_server:
+            assert digest(restored_server) == before
 
 
 @pytest.mark.slow
@@ -214,7 +214,7 @@ def test_unarchived_flush_is_not_ignored(store, tmp_path):
         server.call("DEBUG", "CHANGE-REPL-ID")  # as a restart does
         with archiving(server, store, known=True) as archiver:
             assert archiver.next(Followed).anew
-            with pytest.raises(ArchiveError) as unknown:
+            with pytest.raises(ArchiveError) as exc_info:
                 restore(store, "before:flushall", tmp_path / "none")
             server.call("SET", "b", "1")
             server.call("FLUSHALL")
@@ -224,14 +224,14 @@ def test_unarchived_flush_is_not_ignored(store, tmp_path):
             assert archiver.next(Followed).anew
     first, second, _third = run.list_chains(str(store))
     nearest = layout.shown_time(first.end_ms)
-    assert f"during that gap, pass --to {nearest}" in unknown.value.do
+    assert f"during that gap, pass --to {nearest}" in exc_info.value.do
     assert restore(store, nearest, tmp_path / "first").keys == 1
     (gap,) = restore(store, "before:flushall", tmp_path / "second").gaps
     assert (gap.since_ms, gap.keys) == (second.end_ms, 0)
-    shown = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run").stdout
+    output = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run").stdout
     assert (
         f"If the FLUSHALL happened during that gap, pass --to {layout.shown_time(second.end_ms)}"
-        in shown
+        in output
     )
 
 
@@ -258,8 +258,8 @@ def test_second_archiver_never_stops_the_first(store, tmp_path):
             assert first.error is None
         (chain,) = run.list_chains(str(store))
         assert not chain.problems
-        with restored(store, "latest", tmp_path / "latest") as again:
-            assert digest(again) == digest(server)
+        with restored(store, "latest", tmp_path / "latest") as restored_server:
+            assert digest(restored_server) == digest(server)
 
 
 @pytest.mark.slow
@@ -272,9 +272,9 @@ def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_p
             archiver.next(Followed)
             server.call("SET", "a", "live")
             wait_until_stored(server)
-            refused = sturdis("archive", "run", url(second), str(store))
-            assert "belongs to another server" in refused.stderr
-            assert f"sturdis archive run --adopt {url(second)} {store}" in refused.stderr
+            result = sturdis("archive", "run", url(second), str(store))
+            assert "belongs to another server" in result.stderr
+            assert f"sturdis archive run --adopt {url(second)} {store}" in result.stderr
             assert_refused_as_second_writer(second, store, adopt=True)  # although the first is idle
             write(server, 1)
             wait_until_stored(server)
@@ -284,8 +284,8 @@ def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_p
         with archiving(second, store, claimed=True) as archiver:
             assert archiver.next(Followed).anew
         assert chain.history != run.list_chains(str(store))[-1].history
-    with restored(store, "latest", tmp_path / "latest") as again:
-        assert again.call("GET", "a") == b"other"
+    with restored(store, "latest", tmp_path / "latest") as restored_server:
+        assert restored_server.call("GET", "a") == b"other"
 
 
 @pytest.mark.slow
@@ -352,18 +352,22 @@ def test_every_flipped_bit_is_found(store, tmp_path):
             wait_until_stored(server)
     (chain,) = layout.chains(store.objects())  # without segments that were merged
     (first,) = chain.snapshots
-    names = [chain.snapshot(first), chain.record(first), *map(chain.segment, chain.segments)]
-    assert not any(found.damage for found in run.verify(str(store), lambda *_: None))
+    names = [
+        chain.snapshot_name(first),
+        chain.record_name(first),
+        *map(chain.segment_name, chain.segments),
+    ]
+    assert not any(report.damage for report in run.verify(str(store), lambda *_: None))
     for name in names:
         path = tmp_path / "archive" / name
         content = path.read_bytes()
-        for at in random.sample(range(8 * len(content)), 20):
+        for bit in random.sample(range(8 * len(content)), 20):
             flipped = bytearray(content)
-            flipped[at // 8] ^= 1 << at % 8
+            flipped[bit // 8] ^= 1 << bit % 8
             path.write_bytes(flipped)
-            (found,) = run.verify(str(store), lambda *_: None)
+            (report,) = run.verify(str(store), lambda *_: None)
             # a few bits of a frame say nothing, and what is read stays the same
-            assert found.damage or unpacked(bytes(flipped)) == unpacked(content), (name, at)
+            assert report.damage or unpacked(bytes(flipped)) == unpacked(content), (name, bit)
         path.write_bytes(content)
 
 
@@ -389,11 +393,11 @@ def test_an_idle_server_costs_nothing_and_stops_at_once(store, tmp_path):
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)
 
-        def written() -> int:
+        def get_offset() -> int:
             return int(server.info("replication")["master_repl_offset"])
 
-        start = written()
-        wait_until(lambda: written() > start + len(PING), "two pings")
+        start = get_offset()
+        wait_until(lambda: get_offset() > start + len(PING), "two pings")
         wait_until_stored(server)
         assert not any(name.endswith(layout.SEGMENT) for name, _size in store.objects())
         server.process.send_signal(signal.SIGTERM)
@@ -418,8 +422,8 @@ def test_small_segments_are_merged_and_then_removed(store, tmp_path):
     (verified,) = run.verify(str(store), lambda *_: None)
     assert not verified.damage
     assert not verified.chain.problems
-    with restored(store, "latest", tmp_path / "latest") as again:
-        assert digest(again) == expected
+    with restored(store, "latest", tmp_path / "latest") as restored_server:
+        assert digest(restored_server) == expected
 
 
 STORED = (
@@ -442,25 +446,25 @@ def test_example_detects_whether_its_job_is_archived(example, store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store, every=60) as archiver:
             archiver.next(Followed)
-            told = run_example()
-            assert told.stdout == "job 1 is in the archive\n", told
-            with restored(store, "latest", tmp_path / "latest") as again:
-                assert again.call("HGET", "bull:payments:1", "name") == b"pay"
+            result = run_example()
+            assert result.stdout == "job 1 is in the archive\n", result
+            with restored(store, "latest", tmp_path / "latest") as restored_server:
+                assert restored_server.call("HGET", "bull:payments:1", "name") == b"pay"
         replica = ("--replicaof", f"{LOOPBACK} {server.port}")
         with start_server(tmp_path / "replica", *SETTINGS, *replica) as second:
             wait_until(
                 lambda: second.info("replication")["master_link_status"] == "up", "it follows"
             )
             assert server.call("WAIT", 1, 0) == 1, "an ordinary replica answers"
-            told = run_example()
-    assert told.returncode != 0
-    assert "not in the archive within 10 s" in told.stderr
+            result = run_example()
+    assert result.returncode != 0
+    assert "not in the archive within 10 s" in result.stderr
 
 
 def test_archiver_continues_after_its_replica_is_promoted(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
-        follows = ("--replicaof", f"{LOOPBACK} {server.port}")
-        with start_server(tmp_path / "replica", *SETTINGS, *follows) as replica:
+        replica_args = ("--replicaof", f"{LOOPBACK} {server.port}")
+        with start_server(tmp_path / "replica", *SETTINGS, *replica_args) as replica:
             write(server, 4)
             wait_until_linked(replica)
             with archiving(replica, store) as archiver:
@@ -475,8 +479,8 @@ def test_archiver_continues_after_its_replica_is_promoted(store, tmp_path):
                 expected = digest(replica)
     (chain,) = run.list_chains(str(store))
     assert not chain.problems
-    with restored(store, "latest", tmp_path / "latest") as again:
-        assert digest(again) == expected
+    with restored(store, "latest", tmp_path / "latest") as restored_server:
+        assert digest(restored_server) == expected
 
 
 @pytest.mark.slow
@@ -484,15 +488,15 @@ def test_archiver_continues_after_its_replica_is_promoted(store, tmp_path):
 def test_a_server_is_followed_over_tls(store, tmp_path):
     authority = Authority(tmp_path / "authority")
     files = authority.certificate("server", LOOPBACK)
-    told: SimpleQueue[Notice] = SimpleQueue()
+    notices: SimpleQueue[Notice] = SimpleQueue()
     with start_tls_server(tmp_path / "live", authority, files, *SETTINGS) as server:
         address = Address(LOOPBACK, server.port, tls=Tls(ca=authority.ca))
-        with beside(Archiver(address, store, told.put)):
-            while not isinstance(told.get(), Followed):
+        with beside(Archiver(address, store, notices.put)):
+            while not isinstance(notices.get(), Followed):
                 pass
-            with Link(Address(LOOPBACK, server.plain_port), reply_seconds=None) as link:
-                link.call("SET", "a", b"v" * 3_000_000)
-                assert link.call("WAIT", 1, 0) == 1
+            with Link(Address(LOOPBACK, server.plain_port), reply_seconds=None) as conn:
+                conn.call("SET", "a", b"v" * 3_000_000)
+                assert conn.call("WAIT", 1, 0) == 1
     assert restore(store, "latest", tmp_path / "back").keys == 1
 
 
@@ -504,7 +508,7 @@ def test_clock_set_back_keeps_restore_points_in_order(store, tmp_path):
             write(server, 1)
             wait_until_stored(server)
         (chain,) = segments.chains(store)
-        later = layout.chain_name("f" * 8, chain.begun_ms + 3_600_000)
+        later = layout.chain_name("f" * 8, chain.started_ms + 3_600_000)
         (tmp_path / "archive" / chain.name).rename(tmp_path / "archive" / later)
         server.call("DEBUG", "CHANGE-REPL-ID")
         with archiving(server, store) as archiver:
@@ -512,8 +516,8 @@ def test_clock_set_back_keeps_restore_points_in_order(store, tmp_path):
             write(server, 2)
             wait_until_stored(server)
             expected = digest(server)
-    with restored(store, "latest", tmp_path / "latest") as again:
-        assert digest(again) == expected
+    with restored(store, "latest", tmp_path / "latest") as restored_server:
+        assert digest(restored_server) == expected
 
 
 @pytest.mark.slow

@@ -25,16 +25,16 @@ def accepts(server, key):
 
 @pytest.mark.slow
 def test_writes_are_refused_until_the_store_recovers(tmp_path):
-    place = tmp_path / "archive"
-    store = open_store(place.as_uri())
+    archive_dir = tmp_path / "archive"
+    store = open_store(archive_dir.as_uri())
     with start_server(tmp_path / "live", *BOUNDED) as server:
         assert not accepts(server, "before")
         with archiving(server, store, max_loss=MAX_LOSS) as archiver:
             archiver.next(Followed)
             wait_until(lambda: accepts(server, "first"), "writes are accepted")
             wait_until_stored(server)
-            place.rename(tmp_path / "away")
-            place.write_text("no folder")
+            archive_dir.rename(tmp_path / "away")
+            archive_dir.write_text("no folder")
             assert accepts(server, "late")
             wait_until(lambda: not accepts(server, "later"), "writes are refused")
             archiver.next(Interrupted)
@@ -47,17 +47,17 @@ def test_writes_are_refused_until_the_store_recovers(tmp_path):
             spec = tmp_path / "sturdis.yaml"
             spec.write_text("archive: {maxLoss: 5s}\n")
             checks = json.loads(sturdis("verify", "--json", "--spec", str(spec), address).stdout)
-            (check,) = (one for one in checks["checks"] if one["id"] == "replicas")
+            (check,) = (entry for entry in checks["checks"] if entry["id"] == "replicas")
             assert check["verdict"] == "fail"
             assert "the backup process is too far behind" in check["seen"]
-            place.unlink()
-            (tmp_path / "away").rename(place)
+            archive_dir.unlink()
+            (tmp_path / "away").rename(archive_dir)
             archiver.next(Recovered)
             wait_until(lambda: accepts(server, "last"), "writes are accepted again")
             wait_until_stored(server)
-    (found,) = run.list_chains(str(store))
-    assert not found.problems
-    stored = {word for one in run.log(str(store), bool) for word in one.command.words}
+    (chain,) = run.list_chains(str(store))
+    assert not chain.problems
+    stored = {word for entry in run.log(str(store), bool) for word in entry.command.words}
     for key in (b"first", b"late", b"last"):
         assert key in stored
 
@@ -65,9 +65,9 @@ def test_writes_are_refused_until_the_store_recovers(tmp_path):
 def test_reports_server_that_would_not_refuse_writes(tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         address, store = f"redis://{LOOPBACK}:{server.port}", (tmp_path / "archive").as_uri()
-        answer = sturdis("archive", "run", "--max-loss", "5", address, store)
-    assert error_code(answer) == "usage"
-    assert "min-replicas-to-write 1 and min-replicas-max-lag 1" in answer.stderr
+        result = sturdis("archive", "run", "--max-loss", "5", address, store)
+    assert error_code(result) == "usage"
+    assert "min-replicas-to-write 1 and min-replicas-max-lag 1" in result.stderr
 
 
 @pytest.mark.slow
@@ -75,8 +75,8 @@ def test_up_accepts_writes_once_archived(tmp_path):
     spec, store = tmp_path / "sturdis.yaml", (tmp_path / "archive").as_uri()
     spec.write_text("archive: {maxLoss: 5s}\n")
     write = f"until {shlex.join(STURDIS)} cli set greeting hello; do sleep 0.1; done"
-    places = ("--spec", str(spec), "--archive", store, "--data", str(tmp_path / "live"))
-    free = ("--port", "0", "--metrics-port", "0")
-    done = sturdis("up", *places, *free, "--", "sh", "-c", write)
-    assert done.stdout.splitlines()[-1] == "OK", done.stdout + done.stderr
+    path_args = ("--spec", str(spec), "--archive", store, "--data", str(tmp_path / "live"))
+    port_args = ("--port", "0", "--metrics-port", "0")
+    result = sturdis("up", *path_args, *port_args, "--", "sh", "-c", write)
+    assert result.stdout.splitlines()[-1] == "OK", result.stdout + result.stderr
     assert any(run.log(store, lambda command: b"greeting" in command.words))

@@ -23,93 +23,99 @@ pytestmark = pytest.mark.tier("embedded")
 
 
 @pytest.fixture
-def site(tmp_path):
+def backup_env(tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         folder, url = tmp_path / "archive", f"redis://{LOOPBACK}:{server.port}"
         yield SimpleNamespace(server=server, url=url, folder=folder, store=open_store(str(folder)))
 
 
-def write(site, *keys):
+def write(backup_env, *keys):
     for key in keys:
-        site.server.call("SET", key, 1)
-        wait_until_stored(site.server)
+        backup_env.server.call("SET", key, 1)
+        wait_until_stored(backup_env.server)
 
 
-def corrupt(site, kind=layout.SEGMENT, index=0):
+def corrupt(backup_env, kind=layout.SEGMENT, index=0):
     """Damage an object, and return a function that repairs it."""
-    path = sorted(site.folder.glob(f"2*/*{kind}"))[index]
+    path = sorted(backup_env.folder.glob(f"2*/*{kind}"))[index]
     content = path.read_bytes()
     path.write_bytes(content[:-4] + bytes(byte ^ 1 for byte in content[-4:]))
     return lambda: path.write_bytes(content)
 
 
-def problems(site, *, with_server=True):
-    target = TargetRequest(site.url) if with_server else None
-    return "\n".join(run.status(str(site.store), target).problems)
+def problems(backup_env, *, with_server=True):
+    target = TargetRequest(backup_env.url) if with_server else None
+    return "\n".join(run.status(str(backup_env.store), target).problems)
 
 
-def verify(site):
-    return [*run.verify(str(site.store), lambda *_: None)]
+def verify(backup_env):
+    return [*run.verify(str(backup_env.store), lambda *_: None)]
 
 
 @pytest.mark.slow
-def test_failed_proof_is_recorded_and_restart_takes_a_snapshot(site):
-    with archiving(site.server, site.store) as archiver:
+def test_failed_proof_is_recorded_and_restart_takes_a_snapshot(backup_env):
+    with archiving(backup_env.server, backup_env.store) as archiver:
         archiver.next(Followed)
-        write(site, "a", "b")
-        corrupt(site, index=-1)
+        write(backup_env, "a", "b")
+        corrupt(backup_env, index=-1)
         for key in ("c", "d"):  # the damaged segment is the last, and then the last but one
-            with pytest.raises(ArchiveError) as caught:
-                prove(TargetRequest(site.url), str(site.store), None)
-            assert "is damaged" in caught.value.why
-            assert damage.RECORDED in caught.value.do
-            assert "is damaged" in segments.last_proof(site.store).differences[0]
-            write(site, key)
-            assert "is damaged" in problems(site)
-    with archiving(site.server, site.store, known=True) as archiver:
+            with pytest.raises(ArchiveError) as exc_info:
+                prove(TargetRequest(backup_env.url), str(backup_env.store), None)
+            assert "is damaged" in exc_info.value.why
+            assert damage.RECORDED in exc_info.value.do
+            assert "is damaged" in segments.last_proof(backup_env.store).differences[0]
+            write(backup_env, key)
+            assert "is damaged" in problems(backup_env)
+    with archiving(backup_env.server, backup_env.store, known=True) as archiver:
         followed = archiver.next(Followed)
         assert followed.anew
-        assert problems(site) == ""
-        assert not segments.last_proof(site.store).fails(followed.chain)
+        assert problems(backup_env) == ""
+        assert not segments.last_proof(backup_env.store).has_failed_for(followed.chain)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [layout.SEGMENT, layout.SNAPSHOT, layout.RECORD])
-def test_a_running_archiver_replaces_the_chain_that_verify_found_damaged(site, kind, tmp_path):
-    with archiving(site.server, site.store, watch=0.05) as archiver:
+def test_a_running_archiver_replaces_the_chain_that_verify_found_damaged(
+    backup_env, kind, tmp_path
+):
+    with archiving(backup_env.server, backup_env.store, watch=0.05) as archiver:
         archiver.next(Followed)
-        write(site, "a", "b", "c")
-        corrupt(site, kind)
-        assert verify(site)[0].advice == damage.RECORDED
+        write(backup_env, "a", "b", "c")
+        corrupt(backup_env, kind)
+        assert verify(backup_env)[0].advice == damage.RECORDED
         assert "is damaged" in archiver.next(Interrupted).what
         assert archiver.next(Followed).anew
-        write(site, "d")
-        assert problems(site) == ""
-    with restored(site.store, "latest", tmp_path / "back") as again:
-        assert digest(again) == digest(site.server)
-    run.prune(str(site.store), 1e-9, print)
+        write(backup_env, "d")
+        assert problems(backup_env) == ""
+    with restored(backup_env.store, "latest", tmp_path / "back") as restored_server:
+        assert digest(restored_server) == digest(backup_env.server)
+    run.prune(str(backup_env.store), 1e-9, print)
     # Without its record, the chain may be that of another server.
-    assert any(site.folder.glob(f"*/{layout.DAMAGED}")) == (kind == layout.RECORD)
+    assert any(backup_env.folder.glob(f"*/{layout.DAMAGED}")) == (kind == layout.RECORD)
 
 
 @pytest.mark.slow
-def test_damage_counts_only_while_the_latest_point_needs_the_object(site):
-    with archiving(site.server, site.store) as archiver:
+def test_damage_counts_only_while_the_latest_point_needs_the_object(backup_env):
+    with archiving(backup_env.server, backup_env.store) as archiver:
         archiver.next(Followed)
-        write(site, "a", "b")
-    repair = corrupt(site)
-    verify(site)
-    assert "is damaged" in problems(site, with_server=False)
+        write(backup_env, "a", "b")
+    repair = corrupt(backup_env)
+    verify(backup_env)
+    assert "is damaged" in problems(backup_env, with_server=False)
     repair()
-    assert not verify(site)[0].chain.problems
-    corrupt(site)
-    verify(site)
+    assert not verify(backup_env)[0].chain.problems
+    corrupt(backup_env)
+    verify(backup_env)
     repair()
-    snapshot.make(str(site.store), None)
-    assert problems(site, with_server=False) == ""
-    corrupt(site)
-    (found,) = verify(site)
-    assert (len(found.damage), found.advice, problems(site, with_server=False)) == (1, "", "")
+    snapshot.make(str(backup_env.store), None)
+    assert problems(backup_env, with_server=False) == ""
+    corrupt(backup_env)
+    (report,) = verify(backup_env)
+    assert (len(report.damage), report.advice, problems(backup_env, with_server=False)) == (
+        1,
+        "",
+        "",
+    )
 
 
 class Limited(FolderStore):
@@ -122,38 +128,40 @@ class Limited(FolderStore):
         raise unavailable(str(self), "no answer")
 
 
-def test_a_store_that_refuses_or_is_silent_gives_no_pass(site):
-    with archiving(site.server, site.store) as archiver:
+def test_a_store_that_refuses_or_is_silent_gives_no_pass(backup_env):
+    with archiving(backup_env.server, backup_env.store) as archiver:
         archiver.next(Followed)
-        write(site, "a")
-    limited, (chain,) = Limited(str(site.folder)), segments.chains(site.store)
+        write(backup_env, "a")
+    limited, (chain,) = Limited(str(backup_env.folder)), segments.chains(backup_env.store)
     with pytest.raises(ArchiveError, match="cannot access the backup"):
         ChainWatch(limited, chain, 1).require_snapshot()
-    corrupt(site)
+    corrupt(backup_env)
     assert damage.recheck(limited).advice == damage.NOT_RECORDED
 
 
-def test_time_like_number_is_an_offset_only_at_a_command_boundary(site):
-    with archiving(site.server, site.store) as archiver:
+def test_time_like_number_is_an_offset_only_at_a_command_boundary(backup_env):
+    with archiving(backup_env.server, backup_env.store) as archiver:
         archiver.next(Followed)
         end = 0
         while end < 1000 or end % 100 not in range(1, 60):
-            site.server.call("SET", "key", "x" * 300)
-            end = wait_until_stored(site.server)
-    look = ("restore", str(site.store), "--dry-run", "--to")
-    assert f":{end}" in sturdis(*look, str(end)).stdout
-    refused = sturdis(*look, str(end - 1))
-    assert error_code(refused) == "usage.moment"
-    assert f"--to {(end - 1) // 100}:{(end - 1) % 100:02}. " in refused.stderr
+            backup_env.server.call("SET", "key", "x" * 300)
+            end = wait_until_stored(backup_env.server)
+    dry_run_args = ("restore", str(backup_env.store), "--dry-run", "--to")
+    assert f":{end}" in sturdis(*dry_run_args, str(end)).stdout
+    result = sturdis(*dry_run_args, str(end - 1))
+    assert error_code(result) == "usage.moment"
+    assert f"--to {(end - 1) // 100}:{(end - 1) % 100:02}. " in result.stderr
 
 
-def test_resume_hint_names_the_replaced_server(site):
-    with archiving(site.server, site.store) as archiver:
+def test_resume_hint_names_the_replaced_server(backup_env):
+    with archiving(backup_env.server, backup_env.store) as archiver:
         archiver.next(Followed)
-        site.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10000)
-        write(site, "bull:mails:id")
-        plan = sturdis("restore", str(site.store), "--into", site.url, "--replace", "--dry-run")
-    assert f"sturdis queues resume --restored --target {site.url}" in plan.stdout
+        backup_env.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10000)
+        write(backup_env, "bull:mails:id")
+        plan = sturdis(
+            "restore", str(backup_env.store), "--into", backup_env.url, "--replace", "--dry-run"
+        )
+    assert f"sturdis queues resume --restored --target {backup_env.url}" in plan.stdout
 
 
 UP = ("up", "--port", "0", "--metrics-port", "0")
@@ -164,7 +172,7 @@ UP = ("up", "--port", "0", "--metrics-port", "0")
 def test_up_applies_a_retention_that_the_spec_sets(archive, is_pruned, tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text(f"archive:\n  {archive}\n")
-    places = ("--data", str(tmp_path / "data"), "--archive", str(tmp_path / "archive"))
-    answer = sturdis(*UP, *places, "--spec", str(spec), "--", "true")
-    assert answer.returncode == 0, answer.stderr
-    assert ("Restore points older than 30" in answer.stderr) is is_pruned
+    path_args = ("--data", str(tmp_path / "data"), "--archive", str(tmp_path / "archive"))
+    result = sturdis(*UP, *path_args, "--spec", str(spec), "--", "true")
+    assert result.returncode == 0, result.stderr
+    assert ("Restore points older than 30" in result.stderr) is is_pruned

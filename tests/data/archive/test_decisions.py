@@ -21,14 +21,14 @@ SEEDS = range(200)
 KINDS = ("flush", "obliterate", "drain", "clean", "remove", "")
 
 
-def accidents(chance):
+def accidents(rng):
     candidates = []
-    for time_ms in range(1, chance.randint(2, 8)):
-        kind, is_loss = chance.choice(KINDS), chance.random() < 0.5
+    for time_ms in range(1, rng.randint(2, 8)):
+        kind, is_loss = rng.choice(KINDS), rng.random() < 0.5
         is_loss &= kind not in ("clean", "remove")
-        is_accepted = is_loss and chance.random() < 0.3
+        is_accepted = is_loss and rng.random() < 0.3
         candidates.append(Candidate(
-            10 * time_ms, chance.randint(0, 3), is_deletion=is_loss,
+            10 * time_ms, rng.randint(0, 3), is_deletion=is_loss,
             is_major=bool(is_loss and kind),
             is_open=is_loss and not is_accepted, is_quiet=not is_loss and kind != "remove",
             is_accepted=is_accepted, kind=kind, base_ms=10 * time_ms, noticed_ms=10 * time_ms + 5,
@@ -38,19 +38,21 @@ def accidents(chance):
 
 def test_the_command_of_a_listed_loss_undoes_only_that_and_names_the_other_losses():
     for seed in SEEDS:
-        known = accidents(random.Random(seed))  # noqa: S311
-        for listed in (loss for loss in known if loss.is_deletion or loss.is_quiet):
-            later = selection.all_after(known, listed.time_ms, is_export=False, names_queues=False)
-            selected = selection.only_first(later, known)
-            assert (selected.chosen, selected.named) == ([listed], listed)
-            assert {loss for loss in known if loss.is_open} <= {listed, *selected.left}
+        candidates = accidents(random.Random(seed))  # noqa: S311
+        for listed_loss in (loss for loss in candidates if loss.is_deletion or loss.is_quiet):
+            later = selection.all_after(
+                candidates, listed_loss.time_ms, is_export=False, names_queues=False
+            )
+            selected = selection.only_first(later, candidates)
+            assert (selected.chosen, selected.named) == ([listed_loss], listed_loss)
+            assert {loss for loss in candidates if loss.is_open} <= {listed_loss, *selected.left}
 
 
 def test_ordinary_use_never_displaces_a_loss_as_the_default():
     for seed in SEEDS:
-        known = accidents(random.Random(seed))  # noqa: S311
-        alarms = [loss for loss in known if loss.is_major and loss.is_open]
-        chosen = selection.single(known, "", names_queues=False).chosen[0]
+        candidates = accidents(random.Random(seed))  # noqa: S311
+        alarms = [loss for loss in candidates if loss.is_major and loss.is_open]
+        chosen = selection.single(candidates, "", names_queues=False).chosen[0]
         assert not alarms or chosen is alarms[-1]
 
 
@@ -80,16 +82,16 @@ def test_the_default_of_the_list_is_every_certain_loss_and_never_a_quiet_one():
 
 def test_looking_ahead_leaves_each_job_in_its_last_state():
     for seed in SEEDS:
-        chance, events, pending = random.Random(seed), [], {}  # noqa: S311
+        rng, events, pending = random.Random(seed), [], {}  # noqa: S311
         for number in range(1, 120):
-            job = chance.choice([*pending, number])
+            job = rng.choice([*pending, number])
             steps = pending.setdefault(
-                job, ["added", "active", chance.choice(["completed", "failed"])]
+                job, ["added", "active", rng.choice(["completed", "failed"])]
             )
             events.append(Event(f"{number}-0", steps.pop(0), b"%d" % job, {}))
             if not steps:
                 del pending[job]
-        size = chance.randint(1, 30)
+        size = rng.randint(1, 30)
         reads = (fold(events[start : start + size]) for start in range(0, len(events), size))
         segments = [
             Segment("", 0, Header(), [Block("bull", "q", 0, 0, changes=read)]) for read in reads

@@ -34,66 +34,68 @@ from tests.support.watching import waiting
 
 pytestmark = pytest.mark.tier("embedded")
 
-only_stream = pytest.mark.parametrize("site", [Stream], indirect=True)
+only_stream = pytest.mark.parametrize("backup_env", [Stream], indirect=True)
 
 
 @pytest.fixture(params=[Stream, Exports])
-def site(request, tmp_path):
+def backup_env(request, tmp_path):
     with ExitStack() as stack:
         yield request.param(tmp_path, stack)
 
 
-def flush(site):
-    with site.backed_up():
-        site.plant("orders", 30)
-    site.server.call("FLUSHALL")
+def flush(backup_env):
+    with backup_env.backed_up():
+        backup_env.plant("orders", 30)
+    backup_env.server.call("FLUSHALL")
 
 
-def doctor(site, *options):
-    return json.loads(sturdis("doctor", site.url, "--json", *options).stdout)
+def doctor(backup_env, *options):
+    return json.loads(sturdis("doctor", backup_env.url, "--json", *options).stdout)
 
 
 @pytest.mark.slow
-def test_both_kinds_report_the_same_loss(site):
-    flush(site)
-    with site.backed_up():
-        backup = open_backup(site.address)
-        status = backup.status(at_address(site.url))
+def test_both_kinds_report_the_same_loss(backup_env):
+    flush(backup_env)
+    with backup_env.backed_up():
+        backup = open_backup(backup_env.address)
+        status = backup.status(at_address(backup_env.url))
         (loss,) = status.losses
         assert ([queue.name for queue in loss.queues], loss.jobs) == (["orders"], 30)
         assert (len(status.problems), status.faults) == (1, ())
         backup.accept(point=loss.point)
-        assert not backup.status(at_address(site.url)).problems
+        assert not backup.status(at_address(backup_env.url)).problems
 
 
 @pytest.mark.slow
-def test_doctor_names_the_one_restore_first(site):
-    flush(site)
-    with site.backed_up():
-        findings = doctor(site, "--archive", site.address)["findings"]
+def test_doctor_names_the_one_restore_first(backup_env):
+    flush(backup_env)
+    with backup_env.backed_up():
+        findings = doctor(backup_env, "--archive", backup_env.address)["findings"]
     (advice,) = (finding["do"] for finding in findings if finding["id"] == "archive")
-    assert advised_commands(advice)[0] == f"sturdis restore {site.store} --into {site.url}"
+    assert (
+        advised_commands(advice)[0] == f"sturdis restore {backup_env.store} --into {backup_env.url}"
+    )
 
 
 @pytest.mark.slow
 @only_stream
-def test_doctor_says_that_there_is_no_backup(site):
-    (note,) = (note for note in doctor(site)["notes"] if "no backup" in note)
+def test_doctor_says_that_there_is_no_backup(backup_env):
+    (note,) = (note for note in doctor(backup_env)["notes"] if "no backup" in note)
     assert note.startswith("no backup was detected.")
     assert "if you have one, pass its location with --archive STORE" in note
     assert "To start a backup, run:\n  sturdis archive run" in note
-    with site.backed_up():
-        assert not any("no backup" in note for note in doctor(site)["notes"])
+    with backup_env.backed_up():
+        assert not any("no backup" in note for note in doctor(backup_env)["notes"])
 
 
 @only_stream
-def test_status_from_a_pod_gets_commands_for_the_deployment(site):
+def test_status_from_a_pod_gets_commands_for_the_deployment(backup_env):
     """A local `archive status` stands in for the one in the archiver's pod."""
-    advice = Advice.with_commands(site.address, Commands(context="prod"), "")
-    flush(site)
-    with site.backed_up():
-        printed = sturdis("archive", "status", "--json", site.url, site.address).stdout
-    status = deployed.parse_status(printed.encode(), advice)
+    advice = Advice.from_commands(backup_env.address, Commands(context="prod"), "")
+    flush(backup_env)
+    with backup_env.backed_up():
+        output = sturdis("archive", "status", "--json", backup_env.url, backup_env.address).stdout
+    status = deployed.parse_status(output.encode(), advice)
     (finding,) = with_status(Diagnoses("prod", (), ()), status).found
     assert "30 jobs of orders" in finding.seen
     for command in advised_commands(finding.do):
@@ -101,7 +103,7 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(site):
     assert "--all-queues" in advised_commands(finding.do)[0]
 
     # The oldest images report no faults, and describe a loss in other words.
-    old = json.loads(printed)
+    old = json.loads(output)
     when = shown_time(old["losses"][0]["time_ms"])
     lost = (
         f"since a FLUSHALL, the server lacks 30 jobs of orders, which the archive holds at {when}"
@@ -110,14 +112,14 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(site):
     faults = deployed.parse_status(json.dumps(old).encode(), advice).faults
     assert [fault.message for fault in faults] == ["no archiver"]
 
-    refused = sturdis("archive", "status", "--json", str(site.folder / "absent")).stdout
-    for content in (refused.encode(), b""):
+    error_output = sturdis("archive", "status", "--json", str(backup_env.folder / "absent")).stdout
+    for content in (error_output.encode(), b""):
         assert isinstance(deployed.parse_status(content, advice), Unseen)
 
 
 def test_deployed_backup_is_unseen_without_exec(tmp_path):
     """The API server is a stand-in, which runs no programs."""
-    spec, well = Spec(archive=Archive(store="s3://jobs/redis")), Diagnoses("there", (), ())
+    spec, healthy = Spec(archive=Archive(store="s3://jobs/redis")), Diagnoses("there", (), ())
     arguments = ["archive", "run", "redis://redis:6379", spec.archive.store]
     pod = {
         "kind": "Pod",
@@ -128,8 +130,8 @@ def test_deployed_backup_is_unseen_without_exec(tmp_path):
     with holding([pod], tmp_path) as kubeconfig:
         os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
         with connect(ClusterRequest("there"), spec) as (cluster, _spec):
-            (unseen,) = with_deployed_archive(well, cluster, spec, pod).unseen
-            (note,) = with_deployed_archive(well, cluster, Spec(), None).notes
+            (unseen,) = with_deployed_archive(healthy, cluster, spec, pod).unseen
+            (note,) = with_deployed_archive(healthy, cluster, Spec(), None).notes
     assert unseen.ids == ("archive",)
     assert note.startswith(NO_BACKUP)
 
@@ -165,11 +167,11 @@ def test_doctor_reads_the_exports_of_a_redis_cluster(tmp_path):
     with clustered(tmp_path, binaries.find_embedded()) as nodes:
         home = owner(nodes, "{mails}")
         url = f"redis://{LOOPBACK}:{home.port}"
-        with Link(Address(LOOPBACK, home.port)) as link:
-            link.call_all(waiting("{mails}", 20))
+        with Link(Address(LOOPBACK, home.port)) as conn:
+            conn.call_all(waiting("{mails}", 20))
             taking.take(at_address(url), store, HOUR_MS)
-            link.call("FLUSHALL")
+            conn.call("FLUSHALL")
         report = json.loads(sturdis("doctor", url, "--archive", str(store), "--json").stdout)
         (advice,) = (finding["do"] for finding in report["findings"] if finding["id"] == "archive")
-        listed = sturdis(*advised_commands(advice)[0].split()[1:])
-    assert " 20  {mails}\n" in listed.stdout
+        result = sturdis(*advised_commands(advice)[0].split()[1:])
+    assert " 20  {mails}\n" in result.stdout

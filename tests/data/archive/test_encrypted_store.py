@@ -32,16 +32,16 @@ def folder(tmp_path):
     return tmp_path / "store"
 
 
-def opened(folder, *given, recipients=()):
-    with keys.using_keys(*given, recipients=recipients):
+def opened(folder, *secret_keys, recipients=()):
+    with keys.using_keys(*secret_keys, recipients=recipients):
         return open_store(str(folder))
 
 
 @pytest.fixture
 def store(folder, key):
-    found = opened(folder, key)
-    segments.begin_archive(found)
-    return found
+    encrypted_store = opened(folder, key)
+    segments.begin_archive(encrypted_store)
+    return encrypted_store
 
 
 def read(store, name):
@@ -49,15 +49,15 @@ def read(store, name):
 
 
 def code_of(call):
-    with pytest.raises(ArchiveError) as caught:
+    with pytest.raises(ArchiveError) as exc_info:
         call()
-    return caught.value.code
+    return exc_info.value.code
 
 
 @pytest.mark.parametrize("size", [0, 1, 64 << 10, MIB - 1, MIB, MIB + 1, 2 * MIB + (64 << 10)])
 def test_stream_of_any_size_round_trips(store, folder, size):
     content = os.urandom(size)
-    store.upload(EARLY, (content[at : at + 70_001] for at in range(0, size, 70_001)))
+    store.upload(EARLY, (content[offset : offset + 70_001] for offset in range(0, size, 70_001)))
     assert (folder / EARLY).read_bytes().startswith(MAGIC)
     assert read(store, EARLY) == content
 
@@ -80,9 +80,9 @@ def test_failed_source_stores_nothing_and_closed_reader_stops_its_thread(store):
         yield bytes(3 * MIB)
         raise ConnectionResetError
 
-    with pytest.raises(ArchiveError) as caught:
+    with pytest.raises(ArchiveError) as exc_info:
         store.upload(EARLY, failing())
-    assert isinstance(caught.value.__cause__, ConnectionResetError)
+    assert isinstance(exc_info.value.__cause__, ConnectionResetError)
     assert not stores.exists(store, EARLY)
     store.upload(EARLY, (bytes(4 * MIB),))
     reader = store.read(EARLY)
@@ -104,13 +104,15 @@ def test_a_repeated_create_is_recognised_although_its_bytes_differ(store):
 def test_damage_is_never_reported_as_a_wrong_key(store, folder, size):
     content = b"".join(segments.SnapshotUpload((os.urandom(size),)))
     store.create(EARLY, content)
-    whole = (folder / EARLY).read_bytes()
-    places = (
-        range(0, len(whole), 3) if size < MIB else (0, 30, 80, 150, len(whole) // 2, len(whole) - 1)
+    ciphertext = (folder / EARLY).read_bytes()
+    offsets = (
+        range(0, len(ciphertext), 3)
+        if size < MIB
+        else (0, 30, 80, 150, len(ciphertext) // 2, len(ciphertext) - 1)
     )
-    for at in places:
-        flipped = whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :]
-        for damaged in (flipped, whole[:at], whole + whole[: at + 1]):
+    for offset in offsets:
+        flipped = ciphertext[:offset] + bytes([ciphertext[offset] ^ 1]) + ciphertext[offset + 1 :]
+        for damaged in (flipped, ciphertext[:offset], ciphertext + ciphertext[: offset + 1]):
             (folder / EARLY).write_bytes(damaged)
             assert code_of(lambda: [*segments.decompress(EARLY, store.read(EARLY))]) == (
                 "archive.damaged"
@@ -169,10 +171,10 @@ def test_a_new_key_replaces_the_old_one_in_any_order(store, folder, key, tmp_pat
     both.adopt_keys(layout.MARKER, CHANGE_MS)
     both.create(LATE, b"late")
     assert (read(both, EARLY), read(both, LATE)) == (b"early", b"late")
-    assert not opened(folder, key, new, recipients=[safe.public]).has_other_keys()
-    for one in (opened(folder, new), opened(folder, safe)):
-        assert (read(one, LATE), read(one, layout.REVIEW)) == (b"late", b"summary")
-        assert code_of(lambda: read(one, EARLY)) == "archive.key"  # noqa: B023
+    assert not opened(folder, key, new, recipients=[safe.public]).has_changed_recipients()
+    for reader in (opened(folder, new), opened(folder, safe)):
+        assert (read(reader, LATE), read(reader, layout.REVIEW)) == (b"late", b"summary")
+        assert code_of(lambda: read(reader, EARLY)) == "archive.key"  # noqa: B023
     old = opened(folder, key)
     assert read(old, EARLY) == b"early"
     assert code_of(lambda: read(old, LATE)) == "archive.key"
@@ -197,9 +199,9 @@ def test_object_names_do_not_reveal_queue_names(store, folder, key):
 def test_keys_come_from_files_and_from_a_variable(key, tmp_path):
     other = Key(tmp_path / "other")
     key.path.write_bytes(b"\xef\xbb\xbf" + key.path.read_bytes().replace(b"\n", b"\r\n"))
-    found = keys.load({"STURDIS_KEY_FILE": str(key.path), "STURDIS_KEY": other.secret})
-    assert found.secrets.keys() == {key.public, other.public}
-    assert "AGE-SECRET" not in repr(found)
+    keyring = keys.load({"STURDIS_KEY_FILE": str(key.path), "STURDIS_KEY": other.secret})
+    assert keyring.secrets.keys() == {key.public, other.public}
+    assert "AGE-SECRET" not in repr(keyring)
     with keys.using_keys(key):
         assert os.environ["STURDIS_KEY_FILE"] == str(key.path)
     assert keys.load(os.environ) is None
@@ -223,8 +225,8 @@ def test_rejects_unusable_key_without_printing_it(key, tmp_path):
         (own | {"STURDIS_RECIPIENTS": key.secret}, "it is a secret key"),
         (own | {"STURDIS_RECIPIENTS": key.public[:-1]}, "not a public key"),
     ):
-        with pytest.raises(UsageError) as caught:
+        with pytest.raises(UsageError) as exc_info:
             keys.load(environ)
-        error = caught.value
+        error = exc_info.value
         assert (error.code, why in error.why) == ("usage.key", True), error.why
         assert key.secret[16:40] not in error.what + error.why + error.do

@@ -38,7 +38,7 @@ QUEUE, CARD = "payroll", "card-4111"
 
 
 @pytest.fixture
-def site(tmp_path):
+def backup_env(tmp_path):
     with start_server(tmp_path / "live", *SETTINGS, "--rdbcompression", "no") as server:
         folder, url = tmp_path / "store", f"redis://{LOOPBACK}:{server.port}"
         key, new, safe = (Key(tmp_path / name) for name in ("key", "new", "safe"))
@@ -47,232 +47,274 @@ def site(tmp_path):
         )
 
 
-def opened(site, *keys, recipients=()):
+def opened(backup_env, *keys, recipients=()):
     with using_keys(*keys, recipients=recipients):
-        return open_store(site.store)
+        return open_store(backup_env.store)
 
 
-def add_job(site):
+def add_job(backup_env):
     base = f"bull:{QUEUE}"
-    job = site.server.call("INCR", f"{base}:id")
-    site.server.call("HSET", f"{base}:meta", "version", "bullmq:6.3.2", "opts.maxLenEvents", 100)
+    job = backup_env.server.call("INCR", f"{base}:id")
+    backup_env.server.call(
+        "HSET", f"{base}:meta", "version", "bullmq:6.3.2", "opts.maxLenEvents", 100
+    )
     fields = ("name", "pay", "data", f'"{CARD}"', "opts", "{}", "timestamp", job)
-    site.server.call("HSET", f"{base}:{job}", *fields)
-    site.server.call("LPUSH", f"{base}:wait", job)
+    backup_env.server.call("HSET", f"{base}:{job}", *fields)
+    backup_env.server.call("LPUSH", f"{base}:wait", job)
 
 
-def archive_a_job(site, *keys, recipients=()):
+def archive_a_job(backup_env, *keys, recipients=()):
     """Run an archiver for one more job; return whether it began a chain, and the job's point."""
-    with archiving(site.server, opened(site, *keys, recipients=recipients), known=True) as archiver:
+    with archiving(
+        backup_env.server, opened(backup_env, *keys, recipients=recipients), known=True
+    ) as archiver:
         followed = archiver.next(notices.Followed)
-        add_job(site)
-        offset = wait_until_stored(site.server)
-    history = site.server.info("replication")["master_replid"]
+        add_job(backup_env)
+        offset = wait_until_stored(backup_env.server)
+    history = backup_env.server.info("replication")["master_replid"]
     return followed.anew, layout.position(history, offset)
 
 
-def readable(site):
+def readable(backup_env):
     """Return the objects that anyone with the bucket can read, and that show a queue or a job."""
-    found = []
-    for path in filter(Path.is_file, site.folder.rglob("*")):
+    paths = []
+    for path in filter(Path.is_file, backup_env.folder.rglob("*")):
         content = path.read_bytes()
         if content and not content.startswith(MAGIC) and path.suffix == ".zst":
             content = zstandard.ZstdDecompressor().decompressobj().decompress(content)
         if re.search(f"{QUEUE}|{CARD}".encode(), content + path.name.encode()):
-            found.append(path)
-    return found
+            paths.append(path)
+    return paths
 
 
-def contents(site):
-    return {path: path.read_bytes() for path in site.folder.rglob("*") if path.is_file()}
+def contents(backup_env):
+    return {path: path.read_bytes() for path in backup_env.folder.rglob("*") if path.is_file()}
 
 
-def succeeds(*words):
-    done = sturdis(*words)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+def succeeds(*args):
+    result = sturdis(*args)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
-def restored_jobs(site, into, *options):
-    shown = succeeds(
-        "restore", site.store, "--into", str(site.folder.with_name(f"back-{into}")), *options
+def restored_jobs(backup_env, into, *options):
+    output = succeeds(
+        "restore",
+        backup_env.store,
+        "--into",
+        str(backup_env.folder.with_name(f"back-{into}")),
+        *options,
     )
-    return int(re.search(rf"QUEUE +WAITING\n\S*{QUEUE} +(\d+)", shown)[1])
+    return int(re.search(rf"QUEUE +WAITING\n\S*{QUEUE} +(\d+)", output)[1])
 
 
 @pytest.mark.slow
-def test_commands_work_with_the_key_and_objects_hide_queues(site, tmp_path):
-    add_job(site)
-    key, store = site.key.option, opened(site, site.key)
-    with archiving(site.server, store) as archiver:
-        assert archiver.next(notices.Encrypted).recipients == (site.key.public,)
+def test_commands_work_with_the_key_and_objects_hide_queues(backup_env, tmp_path):
+    add_job(backup_env)
+    key, store = backup_env.key.option, opened(backup_env, backup_env.key)
+    with archiving(backup_env.server, store) as archiver:
+        assert archiver.next(notices.Encrypted).recipients == (backup_env.key.public,)
         archiver.next(notices.Followed)
         for _ in range(5):  # some are merged
-            add_job(site)
-            wait_until_stored(site.server)
-        assert "Restore test passed" in succeeds("archive", "prove", site.url, site.store, *key)
-        succeeds("archive", "snapshot", site.store, *key)
-        with using_keys(site.key), restored(store, "latest", tmp_path / "back") as back:
-            for server in (back, site.server):
+            add_job(backup_env)
+            wait_until_stored(backup_env.server)
+        assert "Restore test passed" in succeeds(
+            "archive", "prove", backup_env.url, backup_env.store, *key
+        )
+        succeeds("archive", "snapshot", backup_env.store, *key)
+        with using_keys(backup_env.key), restored(store, "latest", tmp_path / "back") as back:
+            for server in (back, backup_env.server):
                 server.call("SET", f"bull:{QUEUE}:id", 6)  # a restore raises it
-            assert digest(back) == digest(site.server)
-        site.server.call("FLUSHALL")
-        wait_until_stored(site.server)
-        assert CARD in succeeds("archive", "log", site.store, "--job", "2", *key)
-        status = sturdis("archive", "status", site.url, site.store, *key).stdout
-        assert f"encrypted for {site.key.public}" in status
+            assert digest(back) == digest(backup_env.server)
+        backup_env.server.call("FLUSHALL")
+        wait_until_stored(backup_env.server)
+        assert CARD in succeeds("archive", "log", backup_env.store, "--job", "2", *key)
+        status = sturdis("archive", "status", backup_env.url, backup_env.store, *key).stdout
+        assert f"encrypted for {backup_env.key.public}" in status
         type_line(re.search(r"sturdis restore .*", status)[0] + " --yes")
-        assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 6
-        wait_until_stored(site.server)
-    for words in (("list",), ("verify",), ("accept",), ("prune", "--keep", "1d")):
-        succeeds("archive", *words, site.store, *key)
-    assert readable(site) == []
-    plain = [path.name for path, data in contents(site).items() if data[:22] not in (b"", MAGIC)]
+        assert backup_env.server.call("LLEN", f"bull:{QUEUE}:wait") == 6
+        wait_until_stored(backup_env.server)
+    for args in (("list",), ("verify",), ("accept",), ("prune", "--keep", "1d")):
+        succeeds("archive", *args, backup_env.store, *key)
+    assert readable(backup_env) == []
+    plain = [
+        path.name for path, data in contents(backup_env).items() if data[:22] not in (b"", MAGIC)
+    ]
     assert plain == [layout.MARKER]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_wrong", [False, True])
-def test_missing_key_causes_no_damage_report_or_write(site, is_wrong):
-    archive_a_job(site, site.key)
-    before, key = contents(site), site.new.option if is_wrong else ()
-    for words in (
-        ("archive", "run", site.url), ("archive", "run", "--adopt", site.url),
+def test_missing_key_causes_no_damage_report_or_write(backup_env, is_wrong):
+    archive_a_job(backup_env, backup_env.key)
+    before, key = contents(backup_env), backup_env.new.option if is_wrong else ()
+    for args in (
+        ("archive", "run", backup_env.url), ("archive", "run", "--adopt", backup_env.url),
         ("archive", "status"), ("archive", "list"), ("archive", "verify"), ("archive", "log"),
-        ("archive", "prove", site.url), ("archive", "snapshot"), ("archive", "accept"),
+        ("archive", "prove", backup_env.url), ("archive", "snapshot"), ("archive", "accept"),
         ("archive", "missing"), ("archive", "prune", "--keep", "1s", "--yes"),
-        ("restore", "--into", "back"), ("restore", "--all-queues", "--into", site.url),
+        ("restore", "--into", "back"), ("restore", "--all-queues", "--into", backup_env.url),
         ("up", "--port", "0", "--metrics-port", "0", "--data", "empty", "--archive"),
     ):  # fmt: skip
-        refused = sturdis(*words, site.store, *key)
-        assert error_code(refused) == "archive.key", words
-        assert site.key.public in refused.stderr
-    assert contents(site) == before
+        result = sturdis(*args, backup_env.store, *key)
+        assert error_code(result) == "archive.key", args
+        assert backup_env.key.public in result.stderr
+    assert contents(backup_env) == before
 
 
 @pytest.mark.slow
-def test_a_plain_archive_is_continued_and_its_plain_objects_are_pruned(site):
-    _anew, plain_point = archive_a_job(site)
-    key = site.key.option
-    assert "not encrypted" in sturdis("archive", "status", site.store, *key).stdout
-    assert json.loads((site.folder / layout.MARKER).read_bytes())["format"] == 1
-    assert archive_a_job(site, site.key)[0]
-    assert not archive_a_job(site, site.key)[0]
-    assert json.loads((site.folder / layout.MARKER).read_bytes())["format"] == 2
-    assert restored_jobs(site, "plain", "--to", plain_point, *key) == 1
-    assert restored_jobs(site, "latest", *key) == 3
-    assert readable(site)
-    store = opened(site, site.key)
+def test_a_plain_archive_is_continued_and_its_plain_objects_are_pruned(backup_env):
+    _anew, plain_point = archive_a_job(backup_env)
+    key = backup_env.key.option
+    assert "not encrypted" in sturdis("archive", "status", backup_env.store, *key).stdout
+    assert json.loads((backup_env.folder / layout.MARKER).read_bytes())["format"] == 1
+    assert archive_a_job(backup_env, backup_env.key)[0]
+    assert not archive_a_job(backup_env, backup_env.key)[0]
+    assert json.loads((backup_env.folder / layout.MARKER).read_bytes())["format"] == 2
+    assert restored_jobs(backup_env, "plain", "--to", plain_point, *key) == 1
+    assert restored_jobs(backup_env, "latest", *key) == 3
+    assert readable(backup_env)
+    store = opened(backup_env, backup_env.key)
     record = replace(lease.read(store), proofs=Schedule(DAY_MS, clock.now_ms(), keep_ms=DAY_MS))
     store.upload(layout.ARCHIVER, segments.SnapshotUpload((formats.encode(record),)))
-    with using_keys(site.key):
-        until_ms = segments.chains(store)[-1].begun_ms + DAY_MS
-        assert f"after {layout.shown_time(until_ms)}" in succeeds("archive", "status", site.store)
+    with using_keys(backup_env.key):
+        until_ms = segments.chains(store)[-1].started_ms + DAY_MS
+        assert f"after {layout.shown_time(until_ms)}" in succeeds(
+            "archive", "status", backup_env.store
+        )
 
     def prune_as_advised():
-        status = sturdis("archive", "status", site.store, *key).stdout
+        status = sturdis("archive", "status", backup_env.store, *key).stdout
         if advice := re.search(r"- Not encrypted: .*\n +(sturdis archive prune .*)", status):
             type_line(advice[1].replace("--dry-run", "--yes"))
         return advice is None
 
     assert not prune_as_advised()
     wait_until(prune_as_advised, "no plain object is left")
-    assert readable(site) == []
-    assert restored_jobs(site, "after", *key) == 3
+    assert readable(backup_env) == []
+    assert restored_jobs(backup_env, "after", *key) == 3
 
 
 @pytest.mark.slow
-def test_each_rotated_key_restores_its_own_period(site):
-    _anew, early = archive_a_job(site, site.key)
-    site.server.call("SET", "between", 1)  # or that point would also be the start of the next chain
-    assert archive_a_job(site, site.key, site.new, recipients=[site.safe.public])[0]
-    anew, late = archive_a_job(site, site.new, recipients=[site.safe.public])
+def test_each_rotated_key_restores_its_own_period(backup_env):
+    _anew, early = archive_a_job(backup_env, backup_env.key)
+    backup_env.server.call(
+        "SET", "between", 1
+    )  # or that point would also be the start of the next chain
+    assert archive_a_job(
+        backup_env, backup_env.key, backup_env.new, recipients=[backup_env.safe.public]
+    )[0]
+    anew, late = archive_a_job(backup_env, backup_env.new, recipients=[backup_env.safe.public])
     assert not anew
-    old, new = site.key.option, site.new.option
-    assert restored_jobs(site, "safe", "--to", late, *site.safe.option) == 3
-    assert restored_jobs(site, "old", "--to", early, *old) == 1
-    assert restored_jobs(site, "both", "--to", early, *old, *new) == 1
-    succeeds("archive", "verify", site.store, *old, *new)
-    for words in (
+    old, new = backup_env.key.option, backup_env.new.option
+    assert restored_jobs(backup_env, "safe", "--to", late, *backup_env.safe.option) == 3
+    assert restored_jobs(backup_env, "old", "--to", early, *old) == 1
+    assert restored_jobs(backup_env, "both", "--to", early, *old, *new) == 1
+    succeeds("archive", "verify", backup_env.store, *old, *new)
+    for args in (
         ("restore", "--into", "none", "--to", early, *new),
         ("restore", "--into", "none", *old),
         ("archive", "prune", "--keep", "1s", "--yes", *old),
         ("restore", "--all-queues", "--dry-run", *old),
-        ("archive", "run", site.url, *old),
+        ("archive", "run", backup_env.url, *old),
     ):
-        assert error_code(sturdis(*words, site.store)) == "archive.key", words
-    chains = json.loads(succeeds("archive", "list", site.store, "--json", *new))
-    assert ["a different key" in str(one["problems"]) for one in chains] == [True, False]
-    status = json.loads(sturdis("archive", "status", site.store, "--json", *new).stdout)
-    assert status["encryption"]["recipients"] == sorted([site.new.public, site.safe.public])
+        assert error_code(sturdis(*args, backup_env.store)) == "archive.key", args
+    chains = json.loads(succeeds("archive", "list", backup_env.store, "--json", *new))
+    assert ["a different key" in str(chain["problems"]) for chain in chains] == [True, False]
+    status = json.loads(sturdis("archive", "status", backup_env.store, "--json", *new).stdout)
+    assert status["encryption"]["recipients"] == sorted(
+        [backup_env.new.public, backup_env.safe.public]
+    )
     (earlier,) = status["encryption"]["earlier"]
-    assert (earlier["recipients"], earlier["is_given"]) == ([site.key.public], False)
+    assert (earlier["recipients"], earlier["is_given"]) == ([backup_env.key.public], False)
     assert (status["problems"], status["losses"]) == ([], [])
-    assert not [*site.folder.rglob(layout.DAMAGED)]
+    assert not [*backup_env.folder.rglob(layout.DAMAGED)]
 
 
-def check_that_prune_keeps_the_first(site):
+def check_that_prune_keeps_the_first(backup_env):
     """Prune all that the new key allows, and then with both keys."""
-    points = {path: data for path, data in contents(site).items() if "journal" not in path.parts}
+    points = {
+        path: data for path, data in contents(backup_env).items() if "journal" not in path.parts
+    }
     first = min(re.findall(r"\d{8}T[\d.]+Z", " ".join(map(str, points))))
     locked = {path: data for path, data in points.items() if first in str(path)}
-    prune = ("archive", "prune", site.store, "--keep", "0.001s", "--yes", *site.new.option)
-    assert re.search(f"Kept .* the key of {site.key.public} was not given", succeeds(*prune))
-    assert locked.items() <= contents(site).items()
+    prune = (
+        "archive",
+        "prune",
+        backup_env.store,
+        "--keep",
+        "0.001s",
+        "--yes",
+        *backup_env.new.option,
+    )
+    assert re.search(f"Kept .* the key of {backup_env.key.public} was not given", succeeds(*prune))
+    assert locked.items() <= contents(backup_env).items()
     (kept,) = json.loads(succeeds(*prune, "--json"))["kept"]
-    assert {site.folder / name for name in kept["objects"]} == locked.keys()
-    assert "kept" not in succeeds(*prune, *site.key.option)
-    assert not locked.keys() & contents(site).keys()
+    assert {backup_env.folder / name for name in kept["objects"]} == locked.keys()
+    assert "kept" not in succeeds(*prune, *backup_env.key.option)
+    assert not locked.keys() & contents(backup_env).keys()
 
 
 @pytest.mark.slow
-def test_newer_chains_work_without_the_old_key(site):
-    archive_a_job(site, site.key)
-    new = site.new.option
-    site.server.call("SET", "between", 1)
-    undo = ("restore", site.store, "--all-queues", "--into", site.url, "--yes", *new)
-    unseen = f"could not be checked: the key of {site.key.public} was not given"
-    with archiving(site.server, opened(site, site.key, site.new), known=True) as archiver:
+def test_newer_chains_work_without_the_old_key(backup_env):
+    archive_a_job(backup_env, backup_env.key)
+    new = backup_env.new.option
+    backup_env.server.call("SET", "between", 1)
+    undo = ("restore", backup_env.store, "--all-queues", "--into", backup_env.url, "--yes", *new)
+    unseen = f"could not be checked: the key of {backup_env.key.public} was not given"
+    with archiving(
+        backup_env.server, opened(backup_env, backup_env.key, backup_env.new), known=True
+    ) as archiver:
         archiver.next(notices.Followed)
-        add_job(site)
-        wait_until_stored(site.server)
-        for words in ((), ("--to", "1h ago")):
-            nothing = sturdis(*undo, *words)
+        add_job(backup_env)
+        wait_until_stored(backup_env.server)
+        for args in ((), ("--to", "1h ago")):
+            nothing = sturdis(*undo, *args)
             assert (nothing.returncode, unseen in nothing.stderr) == (19, True), nothing.stderr
-        for words, status in (((), 0), (("--to", "1h ago"), 3)):
-            site.server.call("FLUSHALL")
-            wait_until_stored(site.server)
-            done = sturdis(*undo, *words)
-            assert (done.returncode, unseen in done.stdout + done.stderr) == (status, True), done
-            assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 2
-            wait_until_stored(site.server)
-    whole = sturdis("restore", site.store, "--to", "before:flushall", "--dry-run", *new)
-    assert (whole.returncode, unseen in whole.stderr) == (0, True), whole.stderr
-    logged = sturdis("archive", "log", site.store, "--accidents", *new)
+        for args, status in (((), 0), (("--to", "1h ago"), 3)):
+            backup_env.server.call("FLUSHALL")
+            wait_until_stored(backup_env.server)
+            result = sturdis(*undo, *args)
+            assert (result.returncode, unseen in result.stdout + result.stderr) == (status, True), (
+                result
+            )
+            assert backup_env.server.call("LLEN", f"bull:{QUEUE}:wait") == 2
+            wait_until_stored(backup_env.server)
+    full_restore = sturdis(
+        "restore", backup_env.store, "--to", "before:flushall", "--dry-run", *new
+    )
+    assert (full_restore.returncode, unseen in full_restore.stderr) == (0, True), (
+        full_restore.stderr
+    )
+    logged = sturdis("archive", "log", backup_env.store, "--accidents", *new)
     assert (logged.stdout.count("FLUSHALL"), error_code(logged)) == (2, "archive.key")
-    verified = sturdis("archive", "verify", site.store, *new)
+    verified = sturdis("archive", "verify", backup_env.store, *new)
     verdicts = re.findall(r"(?m)^(ok|damaged|unknown)\b", verified.stdout)
     assert (verified.returncode, verdicts) == (3, ["ok", "unknown"])
-    check_that_prune_keeps_the_first(site)
+    check_that_prune_keeps_the_first(backup_env)
 
 
 @pytest.mark.slow
-def test_ignores_recipient_named_only_in_the_marker(site):
-    key, stranger = site.key.option, site.safe
-    with archiving(site.server, opened(site, site.key)) as archiver:
+def test_ignores_recipient_named_only_in_the_marker(backup_env):
+    key, stranger = backup_env.key.option, backup_env.safe
+    with archiving(backup_env.server, opened(backup_env, backup_env.key)) as archiver:
         archiver.next(notices.Followed)
-        marker = json.loads((site.folder / layout.MARKER).read_bytes())
+        marker = json.loads((backup_env.folder / layout.MARKER).read_bytes())
         marker["encryption"][-1]["recipients"].append(stranger.public)
-        (site.folder / layout.MARKER).write_text(json.dumps(marker))
-        add_job(site)
-        with using_keys(site.key):
-            outcome = maintain(Round(site.store, Address(LOOPBACK, site.server.port), Policy()))
+        (backup_env.folder / layout.MARKER).write_text(json.dumps(marker))
+        add_job(backup_env)
+        with using_keys(backup_env.key):
+            outcome = maintain(
+                Round(backup_env.store, Address(LOOPBACK, backup_env.server.port), Policy())
+            )
         assert stranger.public in outcome.obstacle
-        assert error_code(sturdis("archive", "snapshot", site.store, *key)) == "archive.key"
-    status = sturdis("archive", "status", site.store, *key).stdout
+        assert error_code(sturdis("archive", "snapshot", backup_env.store, *key)) == "archive.key"
+    status = sturdis("archive", "status", backup_env.store, *key).stdout
     assert f"recipient {stranger.public}, which you did not pass" in status
-    assert archive_a_job(site, site.key, site.new)[0]  # a new key goes on without it
-    theirs = opened(site, stranger)
+    assert archive_a_job(backup_env, backup_env.key, backup_env.new)[
+        0
+    ]  # a new key goes on without it
+    theirs = opened(backup_env, stranger)
     for name, size in theirs.objects():
         if size and name != layout.MARKER:
             with pytest.raises(ArchiveError):
@@ -280,111 +322,129 @@ def test_ignores_recipient_named_only_in_the_marker(site):
 
 
 @pytest.mark.slow
-def test_offline_key_is_dropped_only_by_rotation_and_still_restores(site):
-    _anew, point = archive_a_job(site, site.key, recipients=[site.safe.public])
-    before, setting = contents(site), f"add --recipient {site.safe.public} "
-    for words in (("run", site.url), ("snapshot",)):
-        refused = sturdis("archive", *words, site.store, *site.key.option)
-        assert (error_code(refused), setting in refused.stderr) == ("archive.key", True)
-    assert contents(site) == before
-    with using_keys(site.key, recipients=[site.safe.public]):
-        succeeds("archive", "snapshot", site.store)
-    _anew, later = archive_a_job(site, site.key, recipients=[site.safe.public])
-    site.server.call("SET", "between", 1)
-    assert archive_a_job(site, site.key, site.new)[0]
-    assert restored_jobs(site, "first", "--to", point, *site.safe.option) == 1
-    assert restored_jobs(site, "last", "--to", later, *site.safe.option) == 2
+def test_offline_key_is_dropped_only_by_rotation_and_still_restores(backup_env):
+    _anew, point = archive_a_job(backup_env, backup_env.key, recipients=[backup_env.safe.public])
+    before, setting = contents(backup_env), f"add --recipient {backup_env.safe.public} "
+    for args in (("run", backup_env.url), ("snapshot",)):
+        result = sturdis("archive", *args, backup_env.store, *backup_env.key.option)
+        assert (error_code(result), setting in result.stderr) == ("archive.key", True)
+    assert contents(backup_env) == before
+    with using_keys(backup_env.key, recipients=[backup_env.safe.public]):
+        succeeds("archive", "snapshot", backup_env.store)
+    _anew, later = archive_a_job(backup_env, backup_env.key, recipients=[backup_env.safe.public])
+    backup_env.server.call("SET", "between", 1)
+    assert archive_a_job(backup_env, backup_env.key, backup_env.new)[0]
+    assert restored_jobs(backup_env, "first", "--to", point, *backup_env.safe.option) == 1
+    assert restored_jobs(backup_env, "last", "--to", later, *backup_env.safe.option) == 2
 
 
 @pytest.mark.slow
-def test_advice_keeps_the_offline_key_as_a_recipient(site):
-    key, safe = site.key.option, site.safe.public
-    with archiving(site.server, opened(site, site.key, recipients=[safe])) as archiver:
+def test_advice_keeps_the_offline_key_as_a_recipient(backup_env):
+    key, safe = backup_env.key.option, backup_env.safe.public
+    with archiving(
+        backup_env.server, opened(backup_env, backup_env.key, recipients=[safe])
+    ) as archiver:
         archiver.next(notices.Followed)
-        add_job(site)
-        wait_until_stored(site.server)
-        status = ("archive", "status", site.url, site.store, *key)
+        add_job(backup_env)
+        wait_until_stored(backup_env.server)
+        status = ("archive", "status", backup_env.url, backup_env.store, *key)
         added = re.search(r"If it is yours, add (.*) to this", succeeds(*status))[1].split()
         advice = re.search(r"(sturdis archive prove .*)", succeeds(*status, *added))[1]
         assert advice in sturdis(*status, env={**os.environ, "STURDIS_RECIPIENTS": safe}).stdout
         type_line(advice)
-    store = opened(site, site.safe)
+    store = opened(backup_env, backup_env.safe)
     assert segments.last_proof(store).jobs == 1
     assert all(b"".join(store.read(name)) for name, size in store.objects() if size)
 
 
-def test_the_archiver_of_another_server_does_not_change_the_keys(site, tmp_path):
-    archive_a_job(site)
+def test_the_archiver_of_another_server_does_not_change_the_keys(backup_env, tmp_path):
+    archive_a_job(backup_env)
     with start_server(tmp_path / "other", *SETTINGS) as other:
         url = f"redis://{LOOPBACK}:{other.port}"
-        refused = sturdis("archive", "run", url, site.store, *site.key.option, "--json")
-    assert "archive.other_writer" in refused.stdout
-    assert not archive_a_job(site)[0]
+        result = sturdis("archive", "run", url, backup_env.store, *backup_env.key.option, "--json")
+    assert "archive.other_writer" in result.stdout
+    assert not archive_a_job(backup_env)[0]
 
 
-def export_a_job(site, *keys):
-    add_job(site)
+def export_a_job(backup_env, *keys):
+    add_job(backup_env)
     stop = threading.Event()
 
     def tell(notice):
         if isinstance(notice, Exported):
             stop.set()
 
-    Exporter(at_address(site.url), opened(site, *keys), tell).run(stop)
+    Exporter(at_address(backup_env.url), opened(backup_env, *keys), tell).run(stop)
 
 
 @pytest.mark.slow
-def test_exports_can_be_encrypted_rotated_and_restored(site):
-    add_job(site)
-    plain_store = opened(site)
-    first = taking.take(at_address(site.url), plain_store, 3_600_000)
-    plain = readable(site)
-    export_a_job(site, site.key)
-    export_a_job(site, site.key, site.new)
-    assert readable(site) == plain
+def test_exports_can_be_encrypted_rotated_and_restored(backup_env):
+    add_job(backup_env)
+    plain_store = opened(backup_env)
+    first = taking.take(at_address(backup_env.url), plain_store, 3_600_000)
+    plain = readable(backup_env)
+    export_a_job(backup_env, backup_env.key)
+    export_a_job(backup_env, backup_env.key, backup_env.new)
+    assert readable(backup_env) == plain
     with pytest.raises(ArchiveError, match="no key was given"):  # an exporter that still runs
-        taking.take(at_address(site.url), plain_store, 3_600_000, previous=first)
-    new = site.new.option
-    for words in (("archive", "run", "--exports", site.url), ("archive", "verify")):
-        assert error_code(sturdis(*words, site.store)) == "archive.key"
-        assert error_code(sturdis(*words, site.store, *site.safe.option)) == "archive.key"
-    status = succeeds("archive", "status", site.url, site.store, *new)
+        taking.take(at_address(backup_env.url), plain_store, 3_600_000, previous=first)
+    new = backup_env.new.option
+    for args in (("archive", "run", "--exports", backup_env.url), ("archive", "verify")):
+        assert error_code(sturdis(*args, backup_env.store)) == "archive.key"
+        assert (
+            error_code(sturdis(*args, backup_env.store, *backup_env.safe.option)) == "archive.key"
+        )
+    status = succeeds("archive", "status", backup_env.url, backup_env.store, *new)
     assert f"{len(plain)} files from before" in status
-    assert f"need the key of {site.key.public}" in status
-    succeeds("archive", "verify", site.store, *new, *site.key.option)
-    site.server.call("FLUSHALL")
-    succeeds("restore", site.store, "--queue", QUEUE, "--into", site.url, "--yes", *new)
-    assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 3
+    assert f"need the key of {backup_env.key.public}" in status
+    succeeds("archive", "verify", backup_env.store, *new, *backup_env.key.option)
+    backup_env.server.call("FLUSHALL")
+    succeeds("restore", backup_env.store, "--queue", QUEUE, "--into", backup_env.url, "--yes", *new)
+    assert backup_env.server.call("LLEN", f"bull:{QUEUE}:wait") == 3
 
 
 @pytest.mark.slow
-def test_newer_exports_work_without_the_old_key(site):
-    export_a_job(site, site.key)
-    new = site.new.option
-    export_a_job(site, site.key, site.new)
-    verified = sturdis("archive", "verify", site.store, *new)
+def test_newer_exports_work_without_the_old_key(backup_env):
+    export_a_job(backup_env, backup_env.key)
+    new = backup_env.new.option
+    export_a_job(backup_env, backup_env.key, backup_env.new)
+    verified = sturdis("archive", "verify", backup_env.store, *new)
     verdicts = re.findall(r"(?m)^(ok|damaged|unknown)\b", verified.stdout)
     assert (verified.returncode, verdicts) == (3, ["ok", "unknown"])
-    site.server.call("FLUSHALL")
-    undo = ("restore", site.store, "--all-queues", "--into", site.url, "--yes", "--to", "1h ago")
-    done = sturdis(*undo, *new)
-    assert (done.returncode, "could not be checked" in done.stdout + done.stderr) == (3, True), done
-    assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 2
-    check_that_prune_keeps_the_first(site)
+    backup_env.server.call("FLUSHALL")
+    undo = (
+        "restore",
+        backup_env.store,
+        "--all-queues",
+        "--into",
+        backup_env.url,
+        "--yes",
+        "--to",
+        "1h ago",
+    )
+    result = sturdis(*undo, *new)
+    assert (result.returncode, "could not be checked" in result.stdout + result.stderr) == (
+        3,
+        True,
+    ), result
+    assert backup_env.server.call("LLEN", f"bull:{QUEUE}:wait") == 2
+    check_that_prune_keeps_the_first(backup_env)
 
 
-def test_accepting_a_loss_stores_no_hash_of_the_queue_name(site):
-    export_a_job(site, site.key)
-    site.server.call("FLUSHALL")
-    taking.take(at_address(site.url), opened(site, site.key), 3_600_000)
-    key = site.key.option
-    assert sturdis("archive", "status", site.store, *key).returncode == 1
-    succeeds("archive", "accept", site.store, "--queue", QUEUE, *key)
-    succeeds("archive", "status", site.store, *key)
-    (name,) = (name for name, _size in opened(site, site.key).objects() if "accepted-" in name)
+def test_accepting_a_loss_stores_no_hash_of_the_queue_name(backup_env):
+    export_a_job(backup_env, backup_env.key)
+    backup_env.server.call("FLUSHALL")
+    taking.take(at_address(backup_env.url), opened(backup_env, backup_env.key), 3_600_000)
+    key = backup_env.key.option
+    assert sturdis("archive", "status", backup_env.store, *key).returncode == 1
+    succeeds("archive", "accept", backup_env.store, "--queue", QUEUE, *key)
+    succeeds("archive", "status", backup_env.store, *key)
+    (name,) = (
+        name for name, _size in opened(backup_env, backup_env.key).objects() if "accepted-" in name
+    )
     assert name.endswith(records.acceptance(Queue("bull", QUEUE, None)))
-    assert not (site.folder / name).exists()
-    assert readable(site) == []
+    assert not (backup_env.folder / name).exists()
+    assert readable(backup_env) == []
 
 
 @pytest.mark.slow
@@ -413,10 +473,10 @@ def test_up_shares_its_key_and_restores_a_lost_folder(tmp_path):
         assert succeeds("cli", "get", "greeting") == "hello\n"
     with running(*options) as up:  # a server that has its data does not depend on the archive
         events = iter(lambda: up.before.pop(0) if up.before else up.next_event(), None)
-        failed = next(one for one in events if one["event"] == "archive-failed")
+        failed = next(event for event in events if event["event"] == "archive-failed")
         assert "no key was given" in failed["what"]
-        found = json.loads(sturdis("doctor", "--json").stdout)
-        assert "archive" not in [one["id"] for one in found["findings"]]
-        assert key.public in str(found["unseen"])
+        report = json.loads(sturdis("doctor", "--json").stdout)
+        assert "archive" not in [finding["id"] for finding in report["findings"]]
+        assert key.public in str(report["unseen"])
         assert succeeds("cli", "get", "greeting") == "hello\n"
     assert error_code(sturdis("up", "--ephemeral", *key.option)) == "usage"

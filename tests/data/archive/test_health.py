@@ -46,8 +46,8 @@ def problems(store, server):
     return "\n".join(run.status(str(store), target(server)).problems)
 
 
-def write(server, *words):
-    server.call(*words)
+def write(server, *args):
+    server.call(*args)
     wait_until_stored(server)
 
 
@@ -77,37 +77,37 @@ def test_messages_alone_do_not_pile_up_in_the_archiver(server, store):
 def test_a_replica_is_archived_in_its_database_and_fails_without_its_master(
     server, store, tmp_path
 ):
-    follows = ("--replicaof", f"{LOOPBACK} {server.port}")
+    replica_args = ("--replicaof", f"{LOOPBACK} {server.port}")
     with (
-        start_server(tmp_path / "replica", *SETTINGS, *follows) as replica,
-        Link(Address(LOOPBACK, server.port, db=3), reply_seconds=None) as link,
+        start_server(tmp_path / "replica", *SETTINGS, *replica_args) as replica,
+        Link(Address(LOOPBACK, server.port, db=3), reply_seconds=None) as conn,
     ):
         wait_until(lambda: replica.info("replication")["master_link_status"] == "up", "it follows")
-        link.call("SET", "before", 1)
-        assert link.call("WAIT", 1, 0) == 1
+        conn.call("SET", "before", 1)
+        assert conn.call("WAIT", 1, 0) == 1
         with archiving(replica, store, quiet=0.5) as archiver:
             archiver.next(Followed)
-            link.call("SET", "after", 1)  # without another SELECT
+            conn.call("SET", "after", 1)  # without another SELECT
             archiver.next(Stored)
             assert problems(store, replica) == problems(store, server) == ""
             expected = digest(server)
             server.kill()
             assert "its link to the master" in archiver.next(Interrupted).why
             assert "its link to the master" in problems(store, replica)
-            with pytest.raises(ArchiveError) as caught:
+            with pytest.raises(ArchiveError) as exc_info:
                 prove(target(replica), str(store), None)
-            assert "its link to the master" in caught.value.why
-    with restored(store, "latest", tmp_path / "back") as again:
-        assert digest(again) == expected
+            assert "its link to the master" in exc_info.value.why
+    with restored(store, "latest", tmp_path / "back") as restored_server:
+        assert digest(restored_server) == expected
 
 
 @pytest.mark.slow
 def test_a_silent_link_is_replaced_and_an_idle_one_is_kept(server, store):
-    with BadLink(server.port) as link, archiving(link.port, store, quiet=0.2) as archiver:
+    with BadLink(server.port) as conn, archiving(conn.port, store, quiet=0.2) as archiver:
         archiver.next(Followed)
-        wait_until(lambda: link.connections > 3, "the idle link was checked twice")
+        wait_until(lambda: conn.connections > 3, "the idle link was checked twice")
         assert server.info("stats")["sync_partial_ok"] == "0"
-        link.fault, link.after = "silent", 20_000
+        conn.fault, conn.after = "silent", 20_000
         server.call("SET", "key", "x" * 30_000)
         assert "the replication link was silent" in archiver.next(Interrupted).why
         assert not archiver.next(Followed).anew
@@ -124,11 +124,11 @@ def test_a_write_is_acknowledged_only_when_it_can_be_restored(lost, server, stor
         for name, _size in store.objects():
             if name.endswith(lost):
                 store.remove(name)
-        with Link(Address(LOOPBACK, server.port), reply_seconds=None) as link:
-            link.call("SET", "durable", 1)
-            assert link.call("WAIT", 1, 0) == 1
-        with restored(store, "latest", tmp_path / "back") as again:
-            assert again.call("MGET", "first", "durable") == (b"1", b"1")
+        with Link(Address(LOOPBACK, server.port), reply_seconds=None) as conn:
+            conn.call("SET", "durable", 1)
+            assert conn.call("WAIT", 1, 0) == 1
+        with restored(store, "latest", tmp_path / "back") as restored_server:
+            assert restored_server.call("MGET", "first", "durable") == (b"1", b"1")
 
 
 def test_detects_lost_last_segment_while_idle(server, store):
@@ -241,14 +241,14 @@ def test_max_loss_is_refused_unless_the_server_enforces_it(settings, why, server
     server.call("CONFIG", "SET", "min-replicas-to-write", 1, "min-replicas-max-lag", 1)
     run.require_bound(address, 5)
     server.call(*settings)
-    with pytest.raises(UsageError) as caught:
+    with pytest.raises(UsageError) as exc_info:
         run.require_bound(address, 5)
-    assert why in caught.value.why
+    assert why in exc_info.value.why
 
 
 def test_suggests_exports_when_replication_is_refused(server, store):
     server.call("ACL", "SETUSER", "default", "-psync")
-    with pytest.raises(SturdisError) as caught:
+    with pytest.raises(SturdisError) as exc_info:
         run.run(target(server), str(store), print, threading.Event())
-    assert caught.value.code == "archive.refused"
-    assert "--exports" in caught.value.do
+    assert exc_info.value.code == "archive.refused"
+    assert "--exports" in exc_info.value.do

@@ -24,11 +24,18 @@ def test_object_name_encodes_its_position(place, count):
 
 def test_segments_that_were_merged_count_once():
     def names(*objects: tuple[int, int]):
-        return [(f"{CHAIN}/{SegmentObject(Place(at, 0, 0), count)}", 0) for at, count in objects]
+        return [
+            (f"{CHAIN}/{SegmentObject(Place(number, 0, 0), count)}", 0) for number, count in objects
+        ]
 
     (chain,) = layout.chains(names((1, 1), (2, 1), (3, 1), (1, 3), (4, 1), (5, 2), (6, 1), (9, 1)))
-    assert [(one.number, one.count) for one in chain.segments] == [(1, 3), (4, 1), (5, 2), (9, 1)]
-    assert chain.missing() == (7, 8)
+    assert [(segment.number, segment.count) for segment in chain.segments] == [
+        (1, 3),
+        (4, 1),
+        (5, 2),
+        (9, 1),
+    ]
+    assert chain.find_missing_segments() == (7, 8)
 
 
 @given(st.lists(PLACES, min_size=2))
@@ -47,7 +54,7 @@ def test_snapshot_counts_only_with_its_record():
     ):  # fmt: skip
         (chain,) = layout.chains(objects)
         assert chain.snapshots == expected
-    assert chain.begun_ms == 1_798_029_331_700
+    assert chain.started_ms == 1_798_029_331_700
 
 
 def test_ignores_unrelated_objects():
@@ -57,16 +64,16 @@ def test_ignores_unrelated_objects():
 def test_reports_missing_sequence_numbers():
     names = (f"{CHAIN}/{Place(number, 0, 0)}{layout.SEGMENT}" for number in (1, 2, 5))
     (chain,) = layout.chains((name, 0) for name in names)
-    assert chain.missing() == (3, 4)
+    assert chain.find_missing_segments() == (3, 4)
 
 
 def test_segment_header_fits_the_length_limit():
     longest = SegmentHead(10**12, "f" * 40, 2**63, 2**63, 2**31, 10**15, "f" * 64, 2**63)
-    assert len(longest.line()) <= layout.LONGEST_HEAD
+    assert len(longest.encode_line()) <= layout.LONGEST_HEAD
 
 
 def test_an_object_is_split_into_its_segments():
-    first, second = HEAD.line() + b"body\r\nmore", HEAD.line() + b"#STURDIS x"
+    first, second = HEAD.encode_line() + b"body\r\nmore", HEAD.encode_line() + b"#STURDIS x"
     assert list(layout.split("name", first + second)) == [
         (HEAD, b"body\r\nmore", first),
         (HEAD, b"#STURDIS x", second),
@@ -74,12 +81,12 @@ def test_an_object_is_split_into_its_segments():
 
 
 @pytest.mark.parametrize(
-    "content", [b"", b"#STURDIS {}\r\n", b"*1\r\n", b"#STURDIS x", b"\xff", HEAD.line()]
+    "content", [b"", b"#STURDIS {}\r\n", b"*1\r\n", b"#STURDIS x", b"\xff", HEAD.encode_line()]
 )
 def test_content_without_a_header_is_damaged(content):
-    with pytest.raises(ArchiveError) as caught:
+    with pytest.raises(ArchiveError) as exc_info:
         list(layout.split("name", content))
-    assert caught.value.code == "archive.damaged"
+    assert exc_info.value.code == "archive.damaged"
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ def test_warns_once_if_the_record_cannot_be_replaced(tmp_path):
     lease.claim()
     assert not warnings
     for chain in ("first", "second"):
-        lease.promise(chain, 1, None, None)
+        lease.publish_schedule(chain, 1, None, None)
     (warning,) = warnings
     assert "access is denied" in warning.why
     assert "storage.objects.delete" in warning.do

@@ -20,39 +20,39 @@ NOW = 1_800_000_000_000
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=20), st.data())
 def test_queue_is_restored_only_when_every_lost_job_is(delays, data):
     jobs = [(b"%d" % number, NOW + delay) for number, delay in enumerate(delays)]
-    lost, back = LostQueue(Queue("bull", "caf\udce9")), set()
+    lost, restored_ids = LostQueue(Queue("bull", "caf\udce9")), set()
     for job in jobs:
         lost.add(*job)
     ways = st.sampled_from(("same id", "new id", "mark", "reused id"))
     for (job, timestamp), way in data.draw(st.lists(st.tuples(st.sampled_from(jobs), ways))):
         if way == "mark":
-            lost.see_marks([(b"%b@%d@0123456789ab" % (job, timestamp), b"restored")])
+            lost.apply_restore_markers([(b"%b@%d@0123456789ab" % (job, timestamp), b"restored")])
         elif way == "new id":
-            lost.see(b"%b-%d" % (job, timestamp), timestamp)
+            lost.mark_present(b"%b-%d" % (job, timestamp), timestamp)
         else:
-            lost.see(job, timestamp + 1000 * (way == "reused id"))
-        back |= set() if way == "reused id" else {job}
+            lost.mark_present(job, timestamp + 1000 * (way == "reused id"))
+        restored_ids |= set() if way == "reused id" else {job}
         lost = formats.decode(formats.encode(lost), LostQueue)
-        assert lost.jobs == len(jobs) - len(back)
+        assert lost.jobs == len(jobs) - len(restored_ids)
 
 
 def test_staged_job_counts_as_restored_only_once_listed():
     lost, mark = LostQueue(MAILS), b"7@%d" % NOW
     lost.add(b"7", NOW)
     for value in (b"staged", b"merging abc"):
-        lost.see_marks([(mark, value), (b"format", b"1")])
-        lost.see(b"7", NOW)
+        lost.apply_restore_markers([(mark, value), (b"format", b"1")])
+        lost.mark_present(b"7", NOW)
         assert lost.jobs == 1
-    lost.see_marks([(b"abc", b"1")])
+    lost.apply_restore_markers([(b"abc", b"1")])
     assert lost.jobs == 0
 
 
 def test_any_job_of_a_scheduler_replaces_its_lost_one():
     lost = LostQueue(MAILS)
     lost.add(b"repeat:nightly:100", NOW)
-    lost.see(b"repeat:hourly:200", NOW)
+    lost.mark_present(b"repeat:hourly:200", NOW)
     assert lost.jobs == 1
-    lost.see(b"repeat:nightly:200", NOW + 5)
+    lost.mark_present(b"repeat:nightly:200", NOW + 5)
     assert lost.jobs == 0
 
 
@@ -89,7 +89,9 @@ def test_loss_after_a_restart_requires_evidence(mails, other, verdict):
 
 
 def test_reused_id_does_not_resolve_a_lost_job():
-    told = [(b"completed", b"1"), (b"added", b"2"), (b"completed", b"2"), (b"active", b"3")]
-    entries = [((9, at), {b"event": kind, b"jobId": job}) for at, (kind, job) in enumerate(told)]
+    events = [(b"completed", b"1"), (b"added", b"2"), (b"completed", b"2"), (b"active", b"3")]
+    entries = [
+        ((9, index), {b"event": kind, b"jobId": job}) for index, (kind, job) in enumerate(events)
+    ]
     assert losses.events_since((5, 0), entries, is_untrimmed=True).ran == {b"1"}
     assert losses.events_since((5, 0), entries, is_untrimmed=False).ran == set()

@@ -57,8 +57,8 @@ def test_a_running_archiver_proves_snapshots_and_prunes(server, store, tmp_path)
         while first in segments.chains(store)[0].snapshots:
             next_notice(Removed)
         expected = digest(server)
-    with restored(store, "latest", tmp_path / "back") as again:
-        assert digest(again) == expected
+    with restored(store, "latest", tmp_path / "back") as restored_server:
+        assert digest(restored_server) == expected
 
 
 def test_round_lists_the_store_once_each_for_proof_and_pruning(server, store):
@@ -73,12 +73,12 @@ def test_round_lists_the_store_once_each_for_proof_and_pruning(server, store):
             outcome = maintain(request)
     assert outcome.renewed
     assert sum(entries > 100 for entries in listings) == 2
-    assert before.after(outcome) == read_baseline(store) != before
+    assert before.apply_result(outcome) == read_baseline(store) != before
 
 
 @pytest.mark.slow
 def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, store):
-    def one_round(keep):
+    def run_round(keep):
         before = set(store.objects())
         outcome = maintain(Round(str(store), Address(LOOPBACK, server.port), Policy(keep)))
         assert before <= set(store.objects())
@@ -87,12 +87,12 @@ def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, s
     with archiving(server, store) as archiver:
         archiver.next(Followed)
         server.call("SET", "key", 1)
-        assert one_round(None).renewed
+        assert run_round(None).renewed
         server.call("SET", "lost", 1)
         wait_until_stored(server)
         (chain,) = segments.chains(store)
-        store.remove(chain.segment(chain.segments[-1]))
-        outcome = one_round(0.001)
+        store.remove(chain.segment_name(chain.segments[-1]))
+        outcome = run_round(0.001)
     assert outcome.proven.proof.differences
     assert outcome.renewed is None
 
@@ -105,13 +105,13 @@ def test_failed_proof_fails_status_and_requests_a_new_chain(server, store, tmp_p
         assert run.status(str(store), None).problems == ()
         outcome = maintain(Round(str(store), Address(LOOPBACK, server.port), Policy()))
     assert outcome.needs_full_resync
-    assert outcome.is_worth_a_retry
+    assert outcome.should_retry
     assert "is damaged" in run.status(str(store), None).problems[0]
 
 
 def test_names_the_permissions_that_a_proof_needs(server, store):
-    rights = ("+psync", "+replconf", "+ping", "+info")
-    server.call("ACL", "SETUSER", "backup", "on", ">secret", *rights)
+    permissions = ("+psync", "+replconf", "+ping", "+info")
+    server.call("ACL", "SETUSER", "backup", "on", ">secret", *permissions)
     with archiving(server, store) as archiver:
         archiver.next(Followed)
         server.call("SET", "key", 1)
@@ -130,8 +130,11 @@ def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
     assert Policy().interval == Policy(keep=30 * DAY_SECONDS).interval == DAY_SECONDS
     assert (Policy(keep=3600).interval, Policy(keep=3600, every=60).interval) == (3600, 60)
     small, large = (Baseline("", 7, size, 0, None) for size in (1, REPLAY_BYTES))
-    assert (small.is_outgrown(REPLAY_BYTES), small.is_outgrown(7 + REPLAY_BYTES)) == (False, True)
-    assert not large.is_outgrown(7 + REPLAY_BYTES)
+    assert (small.needs_new_snapshot(REPLAY_BYTES), small.needs_new_snapshot(7 + REPLAY_BYTES)) == (
+        False,
+        True,
+    )
+    assert not large.needs_new_snapshot(7 + REPLAY_BYTES)
 
 
 @pytest.mark.parametrize(
@@ -139,9 +142,9 @@ def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
     [("--keep", "1d", "--no-snapshots"), ("--sentinel", "x"), ("--serve", "0", "--adopt")],
 )
 def test_an_option_without_effect_is_refused(options, store):
-    answer = sturdis("archive", "run", *options, f"redis://{LOOPBACK}:1", str(store))
-    assert error_code(answer) == "usage"
-    assert "would have no effect" in answer.stderr
+    result = sturdis("archive", "run", *options, f"redis://{LOOPBACK}:1", str(store))
+    assert error_code(result) == "usage"
+    assert "would have no effect" in result.stderr
 
 
 @pytest.mark.slow
@@ -153,7 +156,7 @@ def test_up_maintains_its_archive_and_doctor_and_metrics_see_the_store(store, tm
                 return reply.read().decode()
 
         def diagnoses():
-            return [one.seen for one in doctor(up.url).found if one.id == "archive"]
+            return [finding.seen for finding in doctor(up.url).found if finding.id == "archive"]
 
         up.cli("set", "key", "1")
         assert up.next_event("archive-proven")["proof"]["keys"] == 1

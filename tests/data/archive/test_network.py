@@ -74,17 +74,17 @@ def test_a_download_does_not_mix_two_versions_of_an_object(link, store):
 
 @pytest.mark.parametrize("fault", ["dropping", "silent"])
 def test_each_request_survives_a_broken_connection(fault, link, store):
-    def broken(request, *arguments):
+    def call_with_fault(request, *arguments):
         link.fault, link.times = fault, link.hits + 1
         result = request(*arguments)
         assert link.hits == link.times
         return result
 
-    broken(store.create, "one", b"first")
+    call_with_fault(store.create, "one", b"first")
     with pytest.raises(ExistsError):
         store.create("one", b"second")
-    assert broken(store.objects) == [("one", 5)]
-    broken(store.remove, "one")
+    assert call_with_fault(store.objects) == [("one", 5)]
+    call_with_fault(store.remove, "one")
     assert store.objects() == []
 
 
@@ -110,9 +110,9 @@ def test_slow_upload_gets_more_time(link, tmp_path):
 
 def test_a_store_that_stays_silent_is_an_error(link, tmp_path):
     link.fault, link.times = "silent", 1000
-    with pytest.raises(ArchiveError) as caught:
+    with pytest.raises(ArchiveError) as exc_info:
         S3Store(buckets.BUCKET, tmp_path.name, silence=0.1).objects()
-    assert "the request timed out" in caught.value.why
+    assert "the request timed out" in exc_info.value.why
 
 
 @pytest.mark.slow
@@ -129,7 +129,7 @@ def test_backup_proof_and_restore_survive_dropped_connections(link, store, tmp_p
             target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
             assert prove(target, str(store), None).differences == ()
             expected = digest(server)
-    assert not any(one.damage for one in run.verify(str(store), lambda *_: None))
-    with restored(store, "latest", tmp_path / "back") as again:
-        assert digest(again) == expected
+    assert not any(report.damage for report in run.verify(str(store), lambda *_: None))
+    with restored(store, "latest", tmp_path / "back") as restored_server:
+        assert digest(restored_server) == expected
     assert link.hits >= 7

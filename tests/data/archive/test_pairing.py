@@ -19,14 +19,14 @@ def test_source_is_compared_where_it_was_stored_from(stored, databases, server):
     pairing = pair(stored, databases, server)
     assert pairing.is_source == bool(stored.names & server.names)
     if pairing.is_source or server.db is None:
-        assert all(pairing.compared_in(db) == db for db in databases)
+        assert all(pairing.get_comparison_db(db) == db for db in databases)
 
 
 @any_pair
 def test_databases_are_never_merged(stored, databases, server):
     pairing = pair(stored, databases, server)
-    restored = {*filter(pairing.restores, databases)}
-    assert len({*map(pairing.compared_in, databases)}) == len(databases)
+    restored = {*filter(pairing.should_restore, databases)}
+    assert len({*map(pairing.get_comparison_db, databases)}) == len(databases)
     assert pairing.into_db == server.db
     if server.db is None:
         assert (restored, pairing.is_ambiguous) == (databases, False)
@@ -39,4 +39,4 @@ def test_databases_are_never_merged(stored, databases, server):
 @given(NUMBERS, NUMBERS)
 def test_only_database_moves_onto_another_server(old, new):
     pairing = pair(Server(frozenset({"old"})), {old}, Server(frozenset({"new"}), new))
-    assert (pairing.restores(old), pairing.compared_in(old)) == (True, new)
+    assert (pairing.should_restore(old), pairing.get_comparison_db(old)) == (True, new)

@@ -33,7 +33,7 @@ embedded = pytest.mark.tier("embedded")
 
 
 @pytest.fixture
-def site(tmp_path):
+def backup_env(tmp_path):
     with ExitStack() as stack:
         yield Stream(tmp_path, stack)
 
@@ -63,9 +63,9 @@ def receiver():
 
 
 @contextmanager
-def process(*words, **options):
+def process(*args, **options):
     """Run Sturdis, and yield a function that returns its next JSON event with a field."""
-    command = [*STURDIS, *words, "--json"]
+    command = [*STURDIS, *args, "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, **options) as child:
         try:
             yield lambda field: next(
@@ -77,19 +77,19 @@ def process(*words, **options):
 
 @embedded
 @pytest.mark.slow
-def test_a_second_archiver_takes_over_when_the_first_ends(site):
+def test_a_second_archiver_takes_over_when_the_first_ends(backup_env):
     notices, stop = SimpleQueue(), threading.Event()
-    arguments = (site.url, site.address, notices.put, stop)
+    arguments = (backup_env.url, backup_env.address, notices.put, stop)
     second = threading.Thread(target=run.run, args=arguments, kwargs={"patience": PATIENCE})
-    site.plant("mails", 1)
+    backup_env.plant("mails", 1)
     try:
-        with archiving(site.server, site.store) as first:
+        with archiving(backup_env.server, backup_env.store) as first:
             first.next(Followed)
             second.start()
             assert isinstance(notices.get(timeout=PATIENCE), Waiting)
-        site.plant("mails", 1)
+        backup_env.plant("mails", 1)
         assert not notices.get(timeout=PATIENCE).anew
-        assert site.status()["problems"] == []
+        assert backup_env.status()["problems"] == []
     finally:
         stop.set()
         second.join()
@@ -97,12 +97,18 @@ def test_a_second_archiver_takes_over_when_the_first_ends(site):
 
 @embedded
 @pytest.mark.slow
-def test_a_second_archiver_ends_when_its_patience_does(site):
-    with archiving(site.server, site.store) as first:
+def test_a_second_archiver_ends_when_its_patience_does(backup_env):
+    with archiving(backup_env.server, backup_env.store) as first:
         first.next(Followed)
-        with pytest.raises(ArchiveError) as raised:
-            run.run(site.url, site.address, lambda _notice: None, threading.Event(), patience=3)
-    assert (raised.value.code, first.error) == ("archive.other_writer", None)
+        with pytest.raises(ArchiveError) as exc_info:
+            run.run(
+                backup_env.url,
+                backup_env.address,
+                lambda _notice: None,
+                threading.Event(),
+                patience=3,
+            )
+    assert (exc_info.value.code, first.error) == ("archive.other_writer", None)
 
 
 @pytest.mark.slow
@@ -122,11 +128,13 @@ def test_the_heartbeat_waits_for_a_current_backup_and_reports_its_failure():
 @embedded
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [(), ("--exports",)])
-def test_thrifty_mode_announces_far_fewer_uploads(site, kind):
-    site.plant("mails", 1)
+def test_thrifty_mode_announces_far_fewer_uploads(backup_env, kind):
+    backup_env.plant("mails", 1)
     uploads = []
     for mode in ("--no-thrifty", "--thrifty"):
-        with process("archive", "run", site.url, site.address + mode, *kind, mode) as next_event:
+        with process(
+            "archive", "run", backup_env.url, backup_env.address + mode, *kind, mode
+        ) as next_event:
             daily = next_event("uploads_a_day")
         assert 0 < daily["commands_a_day"]["idle"] < daily["commands_a_day"]["busy"]
         uploads.append(daily["uploads_a_day"]["busy"])
@@ -135,7 +143,7 @@ def test_thrifty_mode_announces_far_fewer_uploads(site, kind):
 
 @embedded
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_an_unexpected_error_in_the_journal_ends_the_archiver(site):
+def test_an_unexpected_error_in_the_journal_ends_the_archiver(backup_env):
     class StoreWithABug(FolderStore):
         is_broken = False
 
@@ -146,42 +154,50 @@ def test_an_unexpected_error_in_the_journal_ends_the_archiver(site):
 
     def break_the_journal(_notice):
         store.is_broken = True
-        site.plant("mails", 1)
+        backup_env.plant("mails", 1)
 
-    site.plant("mails", 1)
-    store = StoreWithABug(site.address)
+    backup_env.plant("mails", 1)
+    store = StoreWithABug(backup_env.address)
     with pytest.raises(RuntimeError, match="the change log recorder crashed"):
-        Exporter(at_address(site.url), store, break_the_journal).run(threading.Event())
+        Exporter(at_address(backup_env.url), store, break_the_journal).run(threading.Event())
 
 
 @embedded
 @pytest.mark.tier("node")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [(), ("--exports",)])
-def test_the_compose_example_tells_each_loss_but_no_intended_drain(site, kind, tmp_path):
+def test_the_compose_example_tells_each_loss_but_no_intended_drain(backup_env, kind, tmp_path):
     """Runs each service's command with only its variables and mounts; no engine is involved."""
     manual = (tiers.ROOT / "docs/backup.md").read_text()
     spec, compose = re.findall(r"(?s)```yaml\n(.*?)```", manual)
     (tmp_path / "sturdis.yaml").write_text(spec)
     services = yaml.safe_load(compose)["services"]
     for queue, jobs in (("previews", 30), ("trial", 2), ("invoices", 3)):
-        site.plant(queue, jobs)
+        backup_env.plant(queue, jobs)
     with receiver() as (url, requests), ExitStack() as stack:
-        given = {"STURDIS_NOTIFY": f"{url}/notify", "STURDIS_ARCHIVE_HEARTBEAT": f"{url}/backup"}
-        places = {"redis://redis:6379": site.url, "s3://BUCKET/PREFIX": site.address}
-        places["/var/lib/sturdis"] = str(tmp_path / "state")
+        webhook_env = {
+            "STURDIS_NOTIFY": f"{url}/notify",
+            "STURDIS_ARCHIVE_HEARTBEAT": f"{url}/backup",
+        }
+        replacements = {
+            "redis://redis:6379": backup_env.url,
+            "s3://BUCKET/PREFIX": backup_env.address,
+        }
+        replacements["/var/lib/sturdis"] = str(tmp_path / "state")
 
         def start(name, *options):
             service = services[name]
             variables = dict(entry.partition("=")[::2] for entry in service["environment"])
             assert "AWS_SECRET_ACCESS_KEY" in variables
             assert f"./sturdis.yaml:{variables['STURDIS_SPEC']}:ro" in service["volumes"]
-            environment = {name: given[name] for name in variables.keys() & given.keys()}
+            environment = {
+                name: webhook_env[name] for name in variables.keys() & webhook_env.keys()
+            }
             environment |= {"STURDIS_SPEC": str(tmp_path / "sturdis.yaml"), "HOME": str(tmp_path)}
-            words = [places.get(word, word) for word in service["command"]]
-            stack.enter_context(process(*words, *options, env=environment))
+            args = [replacements.get(word, word) for word in service["command"]]
+            stack.enter_context(process(*args, *options, env=environment))
 
-        def told(queue):
+        def wait_for_loss_alert(queue):
             while True:
                 path, body = requests.get(timeout=PATIENCE)
                 notices = json.loads(body)["notices"] if path == "/notify" else ()
@@ -195,9 +211,9 @@ def test_the_compose_example_tells_each_loss_but_no_intended_drain(site, kind, t
         start("watch", "--every", "1s")
         wait_until((tmp_path / "state/state.json").exists, "watch has made a round")
         for queue in ("previews", "trial", "invoices"):
-            site.app(f"await queue('{queue}').obliterate();")
+            backup_env.app(f"await queue('{queue}').obliterate();")
             if queue != "previews":
-                told(queue)
+                wait_for_loss_alert(queue)
 
 
 @pytest.mark.pure
@@ -205,7 +221,7 @@ def test_the_table_of_costs_is_what_the_archiver_estimates():
     started = Progress(last_event="1-0")
     queues = tuple(QueueState("bull", f"q{n}", 0, "", {}, started, started) for n in range(5))
 
-    def of_exports(every, full_every, pace):
+    def estimate_exports(every, full_every, pace):
         return exports_cost.estimate(Record(
             time_ms=0, took_ms=0, every_ms=round(1000 * every), sources=(), masters=1, size=0,
             sha256="", queues=queues, commands=400, full_every_ms=round(1000 * full_every),
@@ -215,8 +231,8 @@ def test_the_table_of_costs_is_what_the_archiver_estimates():
     estimates = {
         "replication": cost.of_stream(1),
         "replication, with `--thrifty`": cost.of_stream(THRIFTY_SECONDS),
-        "export": of_exports(exporting.JOURNALED_EVERY, exporting.FULL_EVERY, USUAL),
-        "export, with `--thrifty`": of_exports(
+        "export": estimate_exports(exporting.JOURNALED_EVERY, exporting.FULL_EVERY, USUAL),
+        "export, with `--thrifty`": estimate_exports(
             exporting.JOURNALED_EVERY_IF_BILLED, exporting.FULL_EVERY_IF_BILLED, BILLED
         ),
     }

@@ -46,12 +46,12 @@ def test_incomplete_archive_is_unhealthy(store, tmp_path):
         *_others, last = (name for name, _size in store.objects() if name.endswith(layout.SEGMENT))
         store.remove(last)
         target = f"redis://{LOOPBACK}:{server.port}"
-        answer = sturdis("archive", "prove", target, str(store))
-        assert answer.returncode == 1
-        assert "db0: 1 keys on the server, 0 restored" in answer.stdout
-    answer = sturdis("archive", "status", str(store))
-    assert answer.returncode == 1
-    assert "the last restore test did not match the server" in answer.stdout
+        result = sturdis("archive", "prove", target, str(store))
+        assert result.returncode == 1
+        assert "db0: 1 keys on the server, 0 restored" in result.stdout
+    result = sturdis("archive", "status", str(store))
+    assert result.returncode == 1
+    assert "the last restore test did not match the server" in result.stdout
 
 
 def test_snapshot_from_the_archive_allows_pruning(store, tmp_path):
@@ -62,24 +62,24 @@ def test_snapshot_from_the_archive_allows_pruning(store, tmp_path):
             server.call("SET", f"key:{number}", number)
             wait_until_stored(server)
         before = len(store.objects())
-        made = json.loads(sturdis("archive", "snapshot", str(store), "--json").stdout)
-        assert made["segments"] == 5
+        snapshot_info = json.loads(sturdis("archive", "snapshot", str(store), "--json").stdout)
+        assert snapshot_info["segments"] == 5
         server.call("SET", "later", "1")
         wait_until_stored(server)
-        refused = sturdis("archive", "prune", "--days", "0.0000001", str(store), "--json")
-        assert json.loads(refused.stdout)["error"]["code"] == "usage.not_agreed"
+        result = sturdis("archive", "prune", "--days", "0.0000001", str(store), "--json")
+        assert json.loads(result.stdout)["error"]["code"] == "usage.not_agreed"
         assert len(store.objects()) > before
         assert sturdis("archive", "prune", "--days", "1", str(store)).stdout.startswith(
             "Nothing to remove"
         )
         plan = sturdis("archive", "prune", "--keep", "0.01s", str(store), "--dry-run", "--json")
         assert json.loads(plan.stdout)["removed"] == 8
-        gone = sturdis("archive", "prune", "--days", "0.0000001", str(store), "--yes", "--json")
+        pruned = sturdis("archive", "prune", "--days", "0.0000001", str(store), "--yes", "--json")
         # five segments, four of them merged too, a snapshot and its record
-        assert json.loads(gone.stdout)["removed"] == 8
+        assert json.loads(pruned.stdout)["removed"] == 8
         server.call("SET", "last", "1")
         wait_until_stored(server)
         expected = digest(server)
     assert sturdis("archive", "verify", str(store)).returncode == 0
-    with restored(store, "latest", tmp_path / "back") as again:
-        assert digest(again) == expected
+    with restored(store, "latest", tmp_path / "back") as restored_server:
+        assert digest(restored_server) == expected

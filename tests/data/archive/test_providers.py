@@ -148,10 +148,10 @@ def test_stores_objects_and_detects_atomic_create(provider, guarded):
 def test_a_bucket_in_another_region_is_reported_with_the_variable_to_set(provider, use):
     with stand_in(provider) as server:
         os.environ.update(KEYS)
-        with pytest.raises(ArchiveError) as caught:
+        with pytest.raises(ArchiveError) as exc_info:
             use(open_store("s3://bucket/a"))
-        assert f"in the region {REGION}, but the request was for us-east-1" in caught.value.why
-        name, value = re.match(r"set (\w+)=([\w-]+)", caught.value.do).groups()
+        assert f"in the region {REGION}, but the request was for us-east-1" in exc_info.value.why
+        name, value = re.match(r"set (\w+)=([\w-]+)", exc_info.value.do).groups()
         os.environ[name] = value
         open_store("s3://bucket/a").create("one", b"first")
     assert server.objects == {"/bucket/a/one": b"first"}
@@ -161,9 +161,9 @@ def test_the_region_is_found_behind_a_private_ca(tmp_path):
     authority = Authority(tmp_path / "authority")
     with stand_in("redirects", authority.certificate("s3", LOOPBACK)):
         os.environ.update(KEYS, AWS_CA_BUNDLE=authority.ca, AWS_REGION="us-west-2")
-        with pytest.raises(ArchiveError) as caught:
+        with pytest.raises(ArchiveError) as exc_info:
             open_store("s3://bucket/a").create("one", b"")
-    assert f"in the region {REGION}, but the request was for us-west-2" in caught.value.why
+    assert f"in the region {REGION}, but the request was for us-west-2" in exc_info.value.why
 
 
 @pytest.mark.parametrize("header", ["", "$(not a region)"])
@@ -171,9 +171,9 @@ def test_a_redirect_without_a_valid_region_still_names_the_variable(header):
     with stand_in("redirects") as server:
         server.region_header = header
         os.environ.update(KEYS)
-        with pytest.raises(ArchiveError) as caught:
+        with pytest.raises(ArchiveError) as exc_info:
             open_store("s3://bucket/a").create("one", b"")
-    assert caught.value.do.startswith("set AWS_REGION to the bucket's region")
+    assert exc_info.value.do.startswith("set AWS_REGION to the bucket's region")
 
 
 @pytest.mark.parametrize(
@@ -200,11 +200,11 @@ def test_unsupported_google_credentials_are_reported_by_type(kind, source, tmp_p
             "GOOGLE_SERVICE_ACCOUNT_KEY": {source: credentials},
         }.get(source, {"HOME": str(tmp_path)})
     )
-    with pytest.raises(ArchiveError) as caught:  # before any request
+    with pytest.raises(ArchiveError) as exc_info:  # before any request
         open_store("gs://bucket/prefix")
-    assert caught.value.why.startswith(f"{source} contains credentials of type {kind} (")
-    assert "a service account's key file" in caught.value.do
-    assert "secret" not in caught.value.why + caught.value.do
+    assert exc_info.value.why.startswith(f"{source} contains credentials of type {kind} (")
+    assert "a service account's key file" in exc_info.value.do
+    assert "secret" not in exc_info.value.why + exc_info.value.do
 
 
 PRINTED = json.dumps(
@@ -249,8 +249,8 @@ def test_a_profile_names_the_endpoint(tmp_path):
     environ = {
         name: os.environ[name] for name in ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")
     }
-    found = aws.settings(environ | {"AWS_PROFILE": "backup"})
-    assert (found.config["endpoint"], found.allow_http) == (f"http://{LOOPBACK}:9", True)
+    settings = aws.settings(environ | {"AWS_PROFILE": "backup"})
+    assert (settings.config["endpoint"], settings.allow_http) == (f"http://{LOOPBACK}:9", True)
 
 
 @pytest.mark.parametrize(
@@ -265,10 +265,10 @@ def test_reports_invalid_settings(environ, why, tmp_path):
     with stand_in() as server:
         write_profiles(tmp_path, server.url)
         os.environ.update(environ)
-        with pytest.raises(ArchiveError) as caught:
+        with pytest.raises(ArchiveError) as exc_info:
             open_store("s3://bucket/a").create("one", b"")
-    assert why in caught.value.why
-    assert "top-secret" not in caught.value.why
+    assert why in exc_info.value.why
+    assert "top-secret" not in exc_info.value.why
     assert not server.objects
 
 
@@ -278,9 +278,9 @@ def test_a_web_identity_gets_a_role_behind_a_private_ca(tmp_path):
     with stand_in(certificate=authority.certificate("s3", LOOPBACK)) as server:
         os.environ["AWS_WEB_IDENTITY_TOKEN_FILE"] = str(tmp_path / "token")
         os.environ["AWS_ROLE_ARN"] = "arn:aws:iam::1:role/backup"
-        with pytest.raises(ArchiveError) as caught:
+        with pytest.raises(ArchiveError) as exc_info:
             open_store("s3://bucket/a").create("one", b"")
-        assert "AWS_CA_BUNDLE" in caught.value.do
+        assert "AWS_CA_BUNDLE" in exc_info.value.do
         os.environ["AWS_CA_BUNDLE"] = authority.ca
         open_store("s3://bucket/a").create("one", b"")
     assert server.signers == [("of-role", "us-east-1")]
@@ -319,8 +319,8 @@ def test_a_mistyped_or_empty_variable_is_named_before_any_request(scheme, name, 
         AZURE_STORAGE_ENDPOINT=nowhere, AZURE_STORAGE_ACCOUNT="a", AZURE_STORAGE_KEY="Yg==",
     )  # fmt: skip
     os.environ[name] = value
-    with pytest.raises(ArchiveError) as caught:
+    with pytest.raises(ArchiveError) as exc_info:
         open_store(f"{scheme}://bucket/prefix")
-    said = f"{caught.value.why} {caught.value.do}"
-    assert name in said
-    assert "secret" not in said
+    message = f"{exc_info.value.why} {exc_info.value.do}"
+    assert name in message
+    assert "secret" not in message

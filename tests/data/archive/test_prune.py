@@ -18,15 +18,15 @@ SOON = ("--days", "0.0000001", "--yes", "--json")
 
 
 @pytest.fixture
-def place(tmp_path):
+def archive_dir(tmp_path):
     return tmp_path / "archive"
 
 
-def written(server, store, *words, **options):
+def written(server, store, *args, **options):
     """Archive what a command writes."""
     with archiving(server, store, **options) as archiver:
         archiver.next(Followed)
-        server.call(*words)
+        server.call(*args)
         wait_until_stored(server)
 
 
@@ -36,12 +36,12 @@ def now(server):
 
 
 @pytest.mark.slow
-def test_keeps_the_data_of_another_server(place, tmp_path):
-    store = open_store(place.as_uri())
-    with start_server(tmp_path / "one", *SETTINGS) as one:
-        written(one, store, "SET", "only", "here")
-    with start_server(tmp_path / "two", *SETTINGS) as two:
-        written(two, store, "SET", "of", "another", claimed=True)
+def test_keeps_the_data_of_another_server(archive_dir, tmp_path):
+    store = open_store(archive_dir.as_uri())
+    with start_server(tmp_path / "one", *SETTINGS) as first_server:
+        written(first_server, store, "SET", "only", "here")
+    with start_server(tmp_path / "two", *SETTINGS) as second_server:
+        written(second_server, store, "SET", "of", "another", claimed=True)
     before = dict(store.objects())
     (first, _second) = segments.chains(store)
     assert sturdis("archive", "prune", *SOON, str(store)).returncode == 0
@@ -50,21 +50,21 @@ def test_keeps_the_data_of_another_server(place, tmp_path):
 
 
 @pytest.mark.slow
-def test_prunes_nothing_if_the_remaining_snapshot_is_damaged(place, tmp_path):
-    store = open_store(place.as_uri())
+def test_prunes_nothing_if_the_remaining_snapshot_is_damaged(archive_dir, tmp_path):
+    store = open_store(archive_dir.as_uri())
     with start_server(tmp_path / "data", *SETTINGS) as server:
         written(server, store, "MSET", "a", "1", "b", "2")
     assert json.loads(sturdis("archive", "snapshot", str(store), "--json").stdout)["segments"]
-    newest = max(place.glob("*/*.rdb.zst"))
+    newest = max(archive_dir.glob("*/*.rdb.zst"))
     newest.write_bytes(newest.read_bytes()[:50])
     before = dict(store.objects())
-    refused = sturdis("archive", "prune", *SOON, str(store))
-    assert json.loads(refused.stdout)["error"]["code"] == "archive.damaged"
+    result = sturdis("archive", "prune", *SOON, str(store))
+    assert json.loads(result.stdout)["error"]["code"] == "archive.damaged"
     assert dict(store.objects()) == before
 
 
-def test_snapshot_from_the_archive_keeps_keys_that_did_not_expire(place, tmp_path):
-    store = open_store(place.as_uri())
+def test_snapshot_from_the_archive_keeps_keys_that_did_not_expire(archive_dir, tmp_path):
+    store = open_store(archive_dir.as_uri())
     with start_server(tmp_path / "data", *SETTINGS) as server:
         with archiving(server, store) as archiver:
             archiver.next(Followed)
@@ -75,5 +75,5 @@ def test_snapshot_from_the_archive_keeps_keys_that_did_not_expire(place, tmp_pat
         wait_until(lambda: now(server) > due, "the time at which it would end")
         assert json.loads(sturdis("archive", "snapshot", str(store), "--json").stdout)["segments"]
         written(server, store, "SET", "later", "1")
-    with restored(store, "latest", tmp_path / "back") as again:
-        assert again.call("GET", "lasts") == b"1"
+    with restored(store, "latest", tmp_path / "back") as restored_server:
+        assert restored_server.call("GET", "lasts") == b"1"

@@ -58,8 +58,8 @@ def test_retained_points_restore_during_and_after_pruning(archive, data):
     chains = layout.chains((name, 0) for name in names)
     removed = retention.expired(names, chains, until)
     assert set(removed) <= set(names) - {layout.MARKER}
-    done = data.draw(st.integers(0, len(removed)))
-    left = [name for name in names if name not in removed[:done]]
+    removed_count = data.draw(st.integers(0, len(removed)))
+    left = [name for name in names if name not in removed[:removed_count]]
     for moment in range(until, now + STEP, STEP // 2):
         assert found(left, moment) == found(names, moment)
 

@@ -41,21 +41,21 @@ def test_a_lost_volume_gets_its_jobs_back(server, shell_name, spec, tmp_path):
     pod = Pod(shell, tmp_path, spec)
     with pod.archived() as notices:
         assert "this is a new server" in pod.restore()
-        with pod.running() as link:
+        with pod.running() as conn:
             next_of(Followed, notices)
-            link.call("HSET", "bull:mails:meta", "opts.maxLenEvents", "10000")
-            link.call("SET", "bull:mails:id", "7")
-            link.call("SELECT", 3)
-            link.call("SET", "elsewhere", "last")
+            conn.call("HSET", "bull:mails:meta", "opts.maxLenEvents", "10000")
+            conn.call("SET", "bull:mails:id", "7")
+            conn.call("SELECT", 3)
+            conn.call("SET", "elsewhere", "last")
             await_stored(pod, b"elsewhere")
         shutil.rmtree(tmp_path / "data")
         assert "the data is back" in pod.restore()
         assert next_of(ServerRestored, notices)
-        assert [one.name for one in (tmp_path / "data").iterdir()] == ["appendonlydir"]
-        with pod.running() as link:
-            assert link.call("GET", "bull:mails:id") == b"%d" % (7 + SPARE_IDS)
-            link.call("SELECT", 3)
-            assert link.call("GET", "elsewhere") == b"last"
+        assert [path.name for path in (tmp_path / "data").iterdir()] == ["appendonlydir"]
+        with pod.running() as conn:
+            assert conn.call("GET", "bull:mails:id") == b"%d" % (7 + SPARE_IDS)
+            conn.call("SELECT", 3)
+            assert conn.call("GET", "elsewhere") == b"last"
     # Nobody answers now, and nobody is asked.
     assert pod.restore() == ""
 
@@ -72,8 +72,8 @@ def pod(tmp_path):
 @pytest.mark.tier("s3")
 def test_lost_volume_is_restored_despite_dropped_connections(pod, tmp_path):
     value, pod.bucket = os.urandom(2 << 20), f"s3://{buckets.BUCKET}/pod"
-    with buckets.s3_server(tmp_path / "s3") as bucket, BadLink(bucket.port) as link:
-        os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{link.port}"
+    with buckets.s3_server(tmp_path / "s3") as bucket, BadLink(bucket.port) as conn:
+        os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{conn.port}"
         with pod.running() as server:
             server.call("SET", "in the snapshot", value)
             with pod.archived() as notices:
@@ -81,10 +81,10 @@ def test_lost_volume_is_restored_despite_dropped_connections(pod, tmp_path):
                 server.call("SET", "in the stream", value)
                 await_stored(pod, b"in the stream")
         shutil.rmtree(tmp_path / "data")
-        link.fault, link.after, link.times = "dropping", 1 << 20, 100
+        conn.fault, conn.after, conn.times = "dropping", 1 << 20, 100
         with pod.archived():
             assert "the data is back" in pod.restore()
-    assert link.hits >= 2
+    assert conn.hits >= 2
     with pod.running() as server:
         assert server.call("MGET", "in the snapshot", "in the stream") == (value, value)
 
@@ -94,10 +94,10 @@ def test_lost_volume_is_restored_despite_dropped_connections(pod, tmp_path):
 def test_queues_are_paused_if_the_archive_lags(pod):
     with pod.archived() as notices:
         pod.restore()
-        with pod.running() as link:
+        with pod.running() as conn:
             next_of(Followed, notices)
-            link.call("HSET", "bull:mails:meta", "version", "bullmq:5.0.0")
-            link.call("SET", "bull:mails:id", "7")
+            conn.call("HSET", "bull:mails:meta", "version", "bullmq:5.0.0")
+            conn.call("SET", "bull:mails:id", "7")
             await_stored(pod, b"bull:mails:id")
     chain = layout.chain_name("f" * 40, time.time_ns() // 1_000_000)
     open_store(pod.store).create(f"{chain}/{layout.BEGUN}", b"")
@@ -105,8 +105,8 @@ def test_queues_are_paused_if_the_archive_lags(pod):
     with pod.archived() as notices:
         pod.restore()
         assert next_of(ServerRestored, notices).paused
-        with pod.running() as link:
-            assert link.call("HGET", "bull:mails:meta", "paused") == b"1"
+        with pod.running() as conn:
+            assert conn.call("HGET", "bull:mails:meta", "paused") == b"1"
 
 
 UNSEEN = "redis.set_repl(redis.REPL_NONE) return redis.call('SET', 'unseen', 1)"
@@ -118,14 +118,14 @@ UNSEEN = "redis.set_repl(redis.REPL_NONE) return redis.call('SET', 'unseen', 1)"
 def test_trial_restore_proves_the_archive_or_fails(pod):
     with pod.archived() as notices:
         pod.restore()
-        with pod.running() as link:
+        with pod.running() as conn:
             next_of(Followed, notices)
-            link.call("SET", "greeting", "hello")
+            conn.call("SET", "greeting", "hello")
             assert "holds what the server has" in pod.restore("prove")
             proof = next_of(Proven, notices).proof
             assert (proof.keys, proof.differences) == (1, ())
             assert segments.last_proof(open_store(pod.store)) == proof
-            link.call("EVAL", UNSEEN, 0)
+            conn.call("EVAL", UNSEEN, 0)
             with pod.start_restoring("prove") as process:
                 out, _err = process.communicate()
             assert process.returncode == 1, out
@@ -141,28 +141,28 @@ def test_proof_creates_a_snapshot_and_prunes_older_data(server, shell_name, tmp_
     store = open_store(pod.store)
     with pod.archived(keep=0.0) as notices:
         pod.restore()
-        with pod.running() as link:
+        with pod.running() as conn:
             next_of(Followed, notices)
             for turn in (b"first", b"second"):
-                link.call("SET", turn, "1")
+                conn.call("SET", turn, "1")
                 pod.restore("prove")
                 renewed = next_of(Renewed, notices)
             assert next_of(Removed, notices).since_ms < renewed.time_ms  # what was proven stays
             (chain,) = segments.chains(store)
             assert len(chain.snapshots) == 2
             assert chain.snapshots[0].number > 1
-            link.call("SELECT", 3)
-            link.call("SET", "third", "1")
+            conn.call("SELECT", 3)
+            conn.call("SET", "third", "1")
             await_stored(pod, b"third")
         shutil.rmtree(tmp_path / "data")
         pod.restore()
-        with pod.running() as link:
-            assert link.call("EXISTS", "first", "second") == 2
-            link.call("SELECT", 3)
-            assert link.call("GET", "third") == b"1"
-    found, *_begun_since = archive.verify(pod.store, lambda _done, _total: None)
-    assert not found.damage
-    assert not found.chain.problems
+        with pod.running() as conn:
+            assert conn.call("EXISTS", "first", "second") == 2
+            conn.call("SELECT", 3)
+            assert conn.call("GET", "third") == b"1"
+    report, *_begun_since = archive.verify(pod.store, lambda _done, _total: None)
+    assert not report.damage
+    assert not report.chain.problems
 
 
 @pytest.mark.tier("redis-server")
@@ -182,6 +182,6 @@ def test_the_archive_of_another_cluster_is_left_alone(tmp_path):
     target, store = TargetRequest(f"redis://{LOOPBACK}:1"), (tmp_path / "archive").as_uri()
     owner = serving.owner_of(Address(LOOPBACK, 1), ours)
     assert not segments.begin_archive(open_store(store), owner)
-    with pytest.raises(SturdisError) as caught:
+    with pytest.raises(SturdisError) as exc_info:
         serving.run(target, store, lambda _notice: None, threading.Event(), port=0, authority=other)
-    assert caught.value.code == "archive.not_ours"
+    assert exc_info.value.code == "archive.not_ours"

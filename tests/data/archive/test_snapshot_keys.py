@@ -24,14 +24,17 @@ def test_hashes_and_streams_are_read_in_small_chunks(program, tmp_path):
         *_done, dump, entries = server.call_all([*writes, *reads])
         server.call("SAVE")
     data = (tmp_path / "dump.rdb").read_bytes()
-    chunks = (data[at : at + 7] for at in range(0, len(data), 7))
-    found = {(db, key.name): key for db, key in snapshot_keys.keys(chunks)}
+    chunks = (data[offset : offset + 7] for offset in range(0, len(data), 7))
+    parsed_keys = {(db, key.name): key for db, key in snapshot_keys.keys(chunks)}
 
-    assert found[2, b"small"].fields() == pairs(small)
-    assert found[2, b"large"].fields({b"opts"})[b"opts"] == b"{}"
-    assert Key.of_dump(dump).fields() == pairs(large)
-    stream = Key.of_file(found[2, b"events"].as_file())
-    expected = [(tuple(map(int, one.split(b"-"))), pairs(words)) for one, words in entries]
+    assert parsed_keys[2, b"small"].fields() == pairs(small)
+    assert parsed_keys[2, b"large"].fields({b"opts"})[b"opts"] == b"{}"
+    assert Key.from_dump(dump).fields() == pairs(large)
+    stream = Key.from_rdb(parsed_keys[2, b"events"].to_rdb())
+    expected = [
+        (tuple(map(int, entry_id.split(b"-"))), pairs(flat_fields))
+        for entry_id, flat_fields in entries
+    ]
     assert stream.stream_state() == ((174, 1), False)
     assert list(stream.entries(())) == expected
     later = list(stream.entries((130, 0)))

@@ -76,8 +76,8 @@ def test_safe_settings_leave_no_file(setting, home):
 def test_new_backup_uses_export_mode_without_attaching(settings, verb, home):
     with start_redis_62(home, *settings) as server:
         server.call_all(waiting("mails", 3))
-        site = Site([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
-        with site.started("archive run", "store", "--no-snapshots") as notices:
+        target_env = Site([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
+        with target_env.started("archive run", "store", "--no-snapshots") as notices:
             assert f"{verb} a stale dump.rdb" in next(notices)["why"]
             assert "archive-exported" in read_events_until_stored(notices)
         assert server.info("stats")["sync_full"] == "0"
@@ -95,8 +95,8 @@ def test_existing_backup_continues_and_warns_once(home):
         assert (home / "data/dump.rdb").exists()
 
         url = f"redis://{LOOPBACK}:{server.port}"
-        site = Site([url], {}, os.environ, home)
-        with site.started("archive run", "store", "--no-snapshots") as notices:
+        target_env = Site([url], {}, os.environ, home)
+        with target_env.started("archive run", "store", "--no-snapshots") as notices:
             events = read_events_until_stored(notices)
             server.call("CLIENT", "KILL", "TYPE", "replica")
             events += read_events_until_stored(notices)

@@ -57,23 +57,27 @@ def problems(store, server):
     return "\n".join(run.status(str(store), TargetRequest(url(server))).problems)
 
 
-def write(server, *words):
-    server.call(*words)
+def write(server, *args):
+    server.call(*args)
     return wait_until_stored(server)
 
 
 @pytest.mark.pure
 def test_proof_is_overdue_after_two_intervals_despite_restarts():
     first = schedule.continued(None, 86_400, DAY_MS)
-    again = schedule.continued(first, 86_400, 3 * DAY_MS)
+    resumed = schedule.continued(first, 86_400, 3 * DAY_MS)
     proof = Proof(2 * DAY_MS, "", 0, 0, 0, ())
-    assert again.problem(None, 3 * DAY_MS) == again.problem(proof, 4 * DAY_MS) == ""
-    assert "overdue" in again.problem(None, 4 * DAY_MS)
-    assert "overdue" in again.problem(proof, 5 * DAY_MS)
-    assert schedule.continued(again, None, 4 * DAY_MS) is None
-    failed = again.failed("no rights", proof)
-    assert "no rights" in failed.problem(proof, 2 * DAY_MS)
-    assert failed.problem(Proof(2 * DAY_MS + 1, "", 0, 0, 0, ()), 3 * DAY_MS) == ""
+    assert (
+        resumed.describe_problem(None, 3 * DAY_MS)
+        == resumed.describe_problem(proof, 4 * DAY_MS)
+        == ""
+    )
+    assert "overdue" in resumed.describe_problem(None, 4 * DAY_MS)
+    assert "overdue" in resumed.describe_problem(proof, 5 * DAY_MS)
+    assert schedule.continued(resumed, None, 4 * DAY_MS) is None
+    failed = resumed.with_failure("no rights", proof)
+    assert "no rights" in failed.describe_problem(proof, 2 * DAY_MS)
+    assert failed.describe_problem(Proof(2 * DAY_MS + 1, "", 0, 0, 0, ()), 3 * DAY_MS) == ""
 
 
 @pytest.mark.slow
@@ -81,8 +85,8 @@ def test_proof_is_overdue_after_two_intervals_despite_restarts():
 def test_status_fails_until_the_user_has_the_documented_rights(server, store):
     manual = (Path(__file__).parents[3] / "docs/security.md").read_text()
     documented = re.search(r"Backup in replication mode \| `([^`]+)`", manual)[1].split()
-    rights = [one for one in documented if one not in RIGHTS]
-    server.call("ACL", "SETUSER", "backup", "on", ">secret", *rights)
+    permissions = [rule for rule in documented if rule not in RIGHTS]
+    server.call("ACL", "SETUSER", "backup", "on", ">secret", *permissions)
     login = url(server, "backup:secret@")
     with maintained(login, store, Policy(keep=0.1, every=0.5)) as next_notice:
         next_notice(Followed)
@@ -103,18 +107,18 @@ def test_status_fails_until_the_user_has_the_documented_rights(server, store):
 def test_status_fails_without_a_scratch_server_and_its_advice_runs(server, store, tmp_path):
     (tmp_path / "password").write_text("secret")
     server.call("ACL", "SETUSER", "backup", "on", ">secret", "+@all", "~*")
-    typed = (url(server, "backup@"), str(store), "--password-file", str(tmp_path / "password"))
+    args = (url(server, "backup@"), str(store), "--password-file", str(tmp_path / "password"))
     policy = Policy(every=0.5, server=str(tmp_path / "missing"))
     with maintained(url(server), store, policy) as next_notice:
         next_notice(MaintenanceFailed)
     with ExitStack() as stack:
-        answer = sturdis("archive", "status", str(store))
-        assert answer.returncode == 1
-        assert "restore test cannot run" in answer.stdout
+        result = sturdis("archive", "status", str(store))
+        assert result.returncode == 1
+        assert "restore test cannot run" in result.stdout
         stack.enter_context(archiving(server, store, known=True)).next(Followed)
         assert problems(store, server) == "", "this archiver promises no proofs"
-        shown = answer.stdout + sturdis("archive", "status", *typed).stdout
-        commands = set(re.findall(r"sturdis [^`;\n]*", shown))
+        output = result.stdout + sturdis("archive", "status", *args).stdout
+        commands = set(re.findall(r"sturdis [^`;\n]*", output))
         assert len(commands) == 3
         for command in commands:
             type_line(command)
@@ -158,8 +162,8 @@ def test_snapshots_continue_after_a_loss_and_pruning_keeps_it(server, store):
             assert outcome.renewed
         server.call("FLUSHALL")
         server.call("DEBUG", "CHANGE-REPL-ID")
-    (found,) = run.status(str(store), None).losses
-    assert found.position == run.list_chains(str(store))[0].positions[1]
+    (loss,) = run.status(str(store), None).losses
+    assert loss.position == run.list_chains(str(store))[0].positions[1]
 
 
 @embedded
@@ -169,7 +173,7 @@ def test_time_refers_to_the_corrected_clock(server, store):
         wait_until(lambda: clock.now_ms() > now + 1, "the clock has advanced")
         return now + 1
 
-    def meant(time_ms):
+    def resolve_time(time_ms):
         return points.resolve(store, segments.chains(store), AtTime(time_ms))
 
     with archiving(server, store) as archiver:
@@ -177,18 +181,22 @@ def test_time_refers_to_the_corrected_clock(server, store):
         before = moment()
         write(server, "SET", "first", 1)
     ahead_ms, during = end_with_clock_ahead(store), moment()
-    assert "clock was ahead" in meant(during).doubt, "also with no later archiver to record it"
+    assert "clock was ahead" in resolve_time(during).doubt, (
+        "also with no later archiver to record it"
+    )
     with archiving(server, store) as archiver:
         archiver.next(Followed)
         write(server, "SET", "second", 1)
         after = moment()
         write(server, "FLUSHALL")
-    assert (meant(before).point, meant(before).doubt) == (AtTime(before), "")
-    assert "clock was ahead" in meant(during).doubt
-    assert meant(ahead_ms).point == AtTime(ahead_ms), "a time that `list` printed keeps its meaning"
-    answer = sturdis("restore", str(store), "--to", str(after), "--dry-run")
-    assert answer.stdout.startswith("2 keys will be restored")
-    assert "clock was set back" in answer.stderr
+    assert (resolve_time(before).point, resolve_time(before).doubt) == (AtTime(before), "")
+    assert "clock was ahead" in resolve_time(during).doubt
+    assert resolve_time(ahead_ms).point == AtTime(ahead_ms), (
+        "a time that `list` printed keeps its meaning"
+    )
+    result = sturdis("restore", str(store), "--to", str(after), "--dry-run")
+    assert result.stdout.startswith("2 keys will be restored")
+    assert "clock was set back" in result.stderr
     assert "in the future" in run.status(str(store), None).notes[0]
 
 
@@ -231,8 +239,8 @@ def test_damaged_export_fails_status_until_the_next_export(server, store, tmp_pa
     taking.take(at_address(url(server)), store, DAY_MS)
     (path,) = (tmp_path / "archive").glob("exports/*.jsonl.zst")
     path.write_bytes(path.read_bytes()[:-5])
-    words = ("restore", str(store), "--queue", "mails", "--to", "now", "--into", url(server))
-    assert error_code(sturdis(*words, "--yes")) == "archive.damaged"
+    args = ("restore", str(store), "--queue", "mails", "--to", "now", "--into", url(server))
+    assert error_code(sturdis(*args, "--yes")) == "archive.damaged"
     assert "was found damaged" in inventory.status(store).problems[0]
     taking.take(at_address(url(server)), store, DAY_MS)
     assert inventory.status(store).problems == ()
@@ -245,7 +253,7 @@ def test_encrypted_archiver_does_not_stop_a_plain_one(server, store, tmp_path):
     (tmp_path / "key").write_text(f"{x25519.Identity.generate()}\n")
     with archiving(server, store) as first:
         first.next(Followed)
-        words = ("archive", "run", url(server), str(store), "--key-file", str(tmp_path / "key"))
-        assert "[archive.other_writer]" in sturdis(*words).stderr
+        args = ("archive", "run", url(server), str(store), "--key-file", str(tmp_path / "key"))
+        assert "[archive.other_writer]" in sturdis(*args).stderr
         write(server, "SET", "key", 1)
         assert (first.error, problems(store, server)) == (None, "")

@@ -97,14 +97,18 @@ class Site:
         """Return the path of an object that a restore of the latest point reads."""
         chain = segments.chains(self.store)[-1]
         place = chain.snapshots[-1]
-        later = [chain.segment(one) for one in chain.segments if one.behind > place.number]
-        names = [chain.snapshot(place), chain.record(place), *later]
+        later = [
+            chain.segment_name(segment)
+            for segment in chain.segments
+            if segment.next_number > place.number
+        ]
+        names = [chain.snapshot_name(place), chain.record_name(place), *later]
         return self.folder / "a" / self.random.choice(names)
 
     def restores_ledger(self):
-        wanted = self.random.choice([Latest(), AtTime(clock.now_ms())])
+        point = self.random.choice([Latest(), AtTime(clock.now_ms())])
         try:
-            with temporary_restore(RestoreRequest(str(self.store), wanted), print) as (_, scratch):
+            with temporary_restore(RestoreRequest(str(self.store), point), print) as (_, scratch):
                 return set(scratch.link.call("EVAL", JOBS, 0)) == self.ledger
         except ArchiveError:
             return False
@@ -178,7 +182,7 @@ class Site:
         self.start_archiver()
         self.add_and_store()
         chain = segments.chains(self.store)[-1]
-        self.store.remove(chain.segment(chain.segments[-1]))
+        self.store.remove(chain.segment_name(chain.segments[-1]))
         return self.start_archiver
 
     def restart_without_data(self):
@@ -206,16 +210,18 @@ FAULTS = (
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_status_passes_exactly_when_a_restore_gives_every_job(seed, tmp_path):
-    with closing(Site(tmp_path, seed)) as site:
-        site.start_archiver()
-        site.add_and_store()
+    with closing(Site(tmp_path, seed)) as backup_env:
+        backup_env.start_archiver()
+        backup_env.add_and_store()
         story = []
-        for event in site.random.sample(HEALTHY + FAULTS, len(HEALTHY + FAULTS)):
+        for event in backup_env.random.sample(HEALTHY + FAULTS, len(HEALTHY + FAULTS)):
             story.append(event.__name__)
-            if remedy := event(site):
-                assert not site.restores_ledger(), story  # first: it is what finds a corruption
-                assert site.problems(), story
+            if remedy := event(backup_env):
+                assert not backup_env.restores_ledger(), (
+                    story
+                )  # first: it is what finds a corruption
+                assert backup_env.problems(), story
                 remedy()
-            site.add()
-            assert site.problems() == (), story  # first: it is what waits for the last job
-            assert site.restores_ledger(), story
+            backup_env.add()
+            assert backup_env.problems() == (), story  # first: it is what waits for the last job
+            assert backup_env.restores_ledger(), story

@@ -74,20 +74,20 @@ def test_restores_encrypted_multipart_snapshot(store, tmp_path):
             archiver.next(Followed)
             server.call("SET", "key", 1)
             wait_until_stored(server)
-        with restored(store, "latest", tmp_path / "latest") as again:
-            assert digest(again) == digest(server)
+        with restored(store, "latest", tmp_path / "latest") as restored_server:
+            assert digest(restored_server) == digest(server)
     plain = [name for name, size in store.objects() if size and content(store, name)[:4] != b"age-"]
     assert plain == [layout.MARKER]
 
 
 def test_one_concurrent_create_wins(store):
-    together, won = threading.Barrier(8), []
+    barrier, winners = threading.Barrier(8), []
 
     def create(number: int) -> None:
-        together.wait()
+        barrier.wait()
         try:
             store.create("raced", b"%d" % number)
-            won.append(b"%d" % number)
+            winners.append(b"%d" % number)
         except ExistsError:
             pass
 
@@ -96,7 +96,7 @@ def test_one_concurrent_create_wins(store):
         thread.start()
     for thread in threads:
         thread.join()
-    assert won == [content(store, "raced")]
+    assert winners == [content(store, "raced")]
 
 
 @pytest.mark.slow
@@ -142,9 +142,9 @@ def test_lists_objects_in_order_under_any_prefix(store):
 
 
 def test_missing_object_is_reported_and_can_be_deleted(store):
-    with pytest.raises(ArchiveError) as caught:
+    with pytest.raises(ArchiveError) as exc_info:
         content(store, "gone")
-    assert caught.value.code == "archive.damaged"
+    assert exc_info.value.code == "archive.damaged"
     store.create("a/b", b"")
     assert (exists(store, "a/b"), exists(store, "a/c")) == (True, False)
     assert content(store, "a/b") == b""
@@ -160,10 +160,10 @@ def test_missing_object_is_reported_and_can_be_deleted(store):
      "s3://key:secret@bucket/a", "file:///a?b", "http://[::1"],
 )  # fmt: skip
 def test_rejects_invalid_store_address(address):
-    with pytest.raises(UsageError) as caught:
+    with pytest.raises(UsageError) as exc_info:
         open_store(address)
-    assert caught.value.code == "usage.store"
-    assert "secret" not in str(caught.value.why)
+    assert exc_info.value.code == "usage.store"
+    assert "secret" not in str(exc_info.value.why)
 
 
 @pytest.mark.tier("s3")
@@ -177,10 +177,10 @@ def test_rejects_invalid_store_address(address):
 )
 def test_explains_unusable_bucket(place, environ, why, bucket):
     os.environ.update(bucket.environ(**environ))
-    with pytest.raises(ArchiveError) as caught:
+    with pytest.raises(ArchiveError) as exc_info:
         open_store(place).create("a", b"")
-    assert caught.value.code == "archive.store"
-    assert why in caught.value.why
+    assert exc_info.value.code == "archive.store"
+    assert why in exc_info.value.why
 
 
 @pytest.mark.tier("azurite")
@@ -196,10 +196,10 @@ def test_explains_unusable_container(place, key, why, container):
     os.environ["AZURE_STORAGE_ENDPOINT"] = fields["BlobEndpoint"]
     store = open_store(place)
     for use in (lambda: store.create("a", b""), lambda: content(store, "a"), store.objects):
-        with pytest.raises(ArchiveError) as caught:
+        with pytest.raises(ArchiveError) as exc_info:
             use()
-        assert caught.value.code == "archive.store"
-        assert why in caught.value.why
+        assert exc_info.value.code == "archive.store"
+        assert why in exc_info.value.why
 
 
 @pytest.mark.tier("s3")
@@ -220,9 +220,9 @@ def test_a_google_bucket_that_breaks_the_contract_gets_no_data(bucket):
     os.environ.update(GOOGLE_SERVICE_ACCOUNT_KEY=json.dumps(account), GOOGLE_ALLOW_HTTP="true")
     os.environ.update(GCE_METADATA_HOST="127.0.0.1:1", GCE_METADATA_IP="127.0.0.1:1")
     store = open_store("gs://open/prefix")
-    with pytest.raises(ArchiveError) as caught:
+    with pytest.raises(ArchiveError) as exc_info:
         store.create("data", b"jobs")
-    assert "in a test, it replaced an object" in caught.value.why
+    assert "in a test, it replaced an object" in exc_info.value.why
     assert store.objects() == []
 
 
@@ -248,8 +248,8 @@ def test_object_lock_bucket_works_and_retains_deleted_objects(bucket, tmp_path):
         server.call("SET", "key", 1)
         wait_until_stored(server)
         expected = digest(server)
-    with restored(store, "latest", tmp_path / "latest") as again:
-        assert digest(again) == expected
+    with restored(store, "latest", tmp_path / "latest") as restored_server:
+        assert digest(restored_server) == expected
     names = [name for name, _size in store.objects()]
     checksums = ("--head", "--header", "x-amz-checksum-mode: ENABLED")
     for name in names:
@@ -272,9 +272,9 @@ def test_explains_unusable_folder(tmp_path):
     (tmp_path / "file").write_text("")
     store = open_store((tmp_path / "file").as_uri())
     for use in (lambda: store.create("a", b""), store.objects):
-        with pytest.raises(ArchiveError) as caught:
+        with pytest.raises(ArchiveError) as exc_info:
             use()
-        assert caught.value.code == "archive.store"
+        assert exc_info.value.code == "archive.store"
 
 
 def _lose_the_first(names):
@@ -314,8 +314,8 @@ def test_missing_required_object_triggers_a_new_snapshot(lose, store, tmp_path):
         server.call("SET", "last", 1)
         wait_until_stored(server)
         expected = digest(server)
-    with restored(store, "latest", tmp_path / "latest") as again:
-        assert digest(again) == expected
+    with restored(store, "latest", tmp_path / "latest") as restored_server:
+        assert digest(restored_server) == expected
 
 
 @pytest.mark.slow
@@ -332,5 +332,5 @@ def test_restores_everything_without_the_first_object(left, tmp_path):
     store.remove(layout.MARKER)
     if left is not None:
         store.create(layout.MARKER, left)
-    with restored(store, "latest", tmp_path / "latest") as again:
-        assert digest(again) == expected
+    with restored(store, "latest", tmp_path / "latest") as restored_server:
+        assert digest(restored_server) == expected

@@ -29,22 +29,22 @@ def fed(*chunks: bytes, db: int = 0) -> Pending:
 @pytest.mark.slow
 @given(UNITS, CUTS, st.integers(0, 10_000))
 def test_takes_only_complete_units_for_any_chunking(units, cuts, end):
-    whole = b"".join(units)[:end]
-    pending = fed(*pieces(whole, cuts))
-    safe = scan([whole]).safe_end
+    data = b"".join(units)[:end]
+    pending = fed(*pieces(data, cuts))
+    safe = scan([data]).safe_end
     assert pending.end == 100 + safe
-    assert pending.take() == whole[:safe]
-    assert len(pending) == len(whole) - safe
+    assert pending.pop_complete() == data[:safe]
+    assert len(pending) == len(data) - safe
 
 
 @pytest.mark.slow
 @given(UNITS, CUTS)
 def test_taking_between_chunks_loses_nothing(units, cuts):
-    whole, pending, taken = b"".join(units), Pending(0, 0), b""
-    for piece in pieces(whole, cuts):
+    data, pending, taken = b"".join(units), Pending(0, 0), b""
+    for piece in pieces(data, cuts):
         pending.feed(piece)
-        taken += pending.take()
-    assert (taken, pending.start) == (whole, len(whole))
+        taken += pending.pop_complete()
+    assert (taken, pending.start) == (data, len(data))
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_ack_request_is_pending_until_the_next_write():
 def test_segment_records_its_first_and_last_database():
     pending = fed(SET + wire.select(12) + SET, MULTI + wire.select(7), db=5)
     assert (pending.first_db, pending.db) == (5, 12), "the transaction is not whole"
-    pending.take()
+    pending.pop_complete()
     pending.feed(SET + EXEC)
     assert (pending.first_db, pending.db) == (12, 7)
 
@@ -86,9 +86,9 @@ def test_rejects_malformed_commands(wrong):
 @given(UNITS)
 def test_every_command_is_read_with_its_unit_and_database(units):
     body = wire.select(3) + b"".join(units)
-    found = list(wire.commands(body))
-    assert b"".join(command(*one.words) for one in found) == body
-    assert {one.start for one in found} <= {
+    parsed = list(wire.commands(body))
+    assert b"".join(command(*parsed_command.words) for parsed_command in parsed) == body
+    assert {parsed_command.start for parsed_command in parsed} <= {
         len(wire.select(3)) + sum(map(len, units[:count])) for count in range(len(units))
     } | {0}
 

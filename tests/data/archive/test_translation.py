@@ -31,7 +31,7 @@ def packed(*lines):
 
 
 def translated(translator, *lines):
-    body = translator.stream(packed(*lines))
+    body = translator.translate_stream(packed(*lines))
     return [b" ".join(command.words).decode() for command in commands(body)]
 
 
@@ -58,7 +58,7 @@ def translated(translator, *lines):
 def test_tracks_what_only_a_newer_server_can_hold(lines, left_out):
     translator = Translator()
     translated(translator, *lines)
-    assert list(translator.left_out()) == left_out
+    assert list(translator.list_omitted()) == left_out
 
 
 @pytest.mark.pure
@@ -75,16 +75,18 @@ def test_a_newer_key_replaces_the_key_that_it_is_renamed_to():
 def test_a_module_counts_only_if_it_holds_data(index, left_out):
     module = b"\xf7" + SEARCH_MODULE + b"\x02\x01\x02\x00" + index + END_OF_MODULE
     translator = Translator()
-    snapshot = b"".join(translator.snapshot(rdb(b"REDIS0012", module, SELECT_0, jobs(range(2)))))
+    snapshot = b"".join(
+        translator.translate_snapshot(rdb(b"REDIS0012", module, SELECT_0, jobs(range(2))))
+    )
     assert snapshot == rdb(b"REDIS0011", SELECT_0, jobs(range(2)))
-    assert translator.left_out() == left_out
+    assert translator.list_omitted() == left_out
 
 
 @pytest.mark.pure
 def test_a_hash_of_redis_8_10_gets_the_fields_of_its_template():
     template = b"\xf2\x07\x02" + string(b"data") + string(b"name")
     job = EXPIRY + record(30, b"job", listpack(7, b"{}", b"mail"))
-    snapshot = b"".join(Translator().snapshot(rdb(b"REDIS0015", template, SELECT_0, job)))
+    snapshot = b"".join(Translator().translate_snapshot(rdb(b"REDIS0015", template, SELECT_0, job)))
     plain = record(4, b"job", b"\x02", *map(string, (b"data", b"{}", b"name", b"mail")))
     assert snapshot == rdb(b"REDIS0011", SELECT_0, EXPIRY + plain)
 
@@ -95,10 +97,10 @@ def test_a_hash_of_redis_8_10_gets_the_fields_of_its_template():
 )
 def test_a_newer_format_is_relabelled_only_if_all_its_records_are_known(newer, readable):
     known = (SELECT_0, jobs(range(2)))
-    assert b"".join(Translator().snapshot(rdb(newer, *known))) == rdb(readable, *known)
+    assert b"".join(Translator().translate_snapshot(rdb(newer, *known))) == rdb(readable, *known)
     for unknown in (record(99, b"key", string(b"value")), b"\xe9\x00"):
         with pytest.raises(UnknownTypeError):
-            b"".join(Translator().snapshot(rdb(newer, *known, unknown)))
+            b"".join(Translator().translate_snapshot(rdb(newer, *known, unknown)))
 
 
 @pytest.mark.tier("embedded")
@@ -114,18 +116,20 @@ def test_the_dump_of_a_newer_valkey_is_restored(tmp_path):
 def test_a_key_with_metadata_of_a_module_is_kept_and_named():
     metadata, key = b"\xf3\x01abcd\x02\x01" + END_OF_MODULE, record(0, b"key", string(b"value"))
     translator = Translator()
-    snapshot = b"".join(translator.snapshot(rdb(b"REDIS0013", SELECT_0, EXPIRY, metadata, key)))
+    snapshot = b"".join(
+        translator.translate_snapshot(rdb(b"REDIS0013", SELECT_0, EXPIRY, metadata, key))
+    )
     assert snapshot == rdb(b"REDIS0011", SELECT_0, EXPIRY, key)
-    assert translator.left_out() == ("key (metadata of a module)",)
+    assert translator.list_omitted() == ("key (metadata of a module)",)
 
 
 @pytest.mark.tier("embedded")
 def test_the_shared_commands_are_those_of_the_embedded_server(tmp_path):
-    with start_server(tmp_path) as server, Link(Address(LOOPBACK, server.port)) as link:
+    with start_server(tmp_path) as server, Link(Address(LOOPBACK, server.port)) as conn:
         unknown = [
-            name for name in newer_commands.SHARED if link.call("COMMAND", "INFO", name) == (None,)
+            name for name in newer_commands.SHARED if conn.call("COMMAND", "INFO", name) == (None,)
         ]
-        unlisted = write_commands(link).keys() - newer_commands.SHARED
+        unlisted = write_commands(conn).keys() - newer_commands.SHARED
     assert unknown == []
     assert unlisted <= {b"CLUSTER", b"MIGRATE", b"RESTORE-ASKING"}
 
@@ -134,9 +138,9 @@ def replayed(body, folder):
     """Return the data of the embedded server after it has loaded the translation of a stream."""
     translator = Translator()
     folder.mkdir()
-    (folder / "appendonly.aof").write_bytes(translator.stream(body))
+    (folder / "appendonly.aof").write_bytes(translator.translate_stream(body))
     with start_server(folder, "--appendonly", "yes") as embedded:
-        assert translator.left_out() == ()
+        assert translator.list_omitted() == ()
         assert "CRITICAL" not in (folder / "server.log").read_text()
         return contents(embedded)
 
@@ -157,16 +161,16 @@ def test_persisted_field_outlives_its_old_expiry(tmp_path):
 
 def stream_commands(seed, key):
     """Yield random commands on one stream with two consumer groups."""
-    chance = random.Random(seed)  # noqa: S311
+    rng = random.Random(seed)  # noqa: S311
     yield from (f"XGROUP CREATE {key} {group} 0 MKSTREAM" for group in "gh")
     for number in range(1, 41):
-        group, policy = chance.choice("gh"), chance.choice(["", "KEEPREF", "DELREF", "ACKED"])
-        ids = f"IDS 2 {chance.randint(1, number)}-0 {chance.randint(1, number)}"
-        limit = chance.choice([f"MAXLEN {chance.randint(5, 20)}", f"MINID {max(0, number - 12)}"])
-        release = chance.choice(["SILENT", "FAIL"])
-        option = chance.choice(["", "RETRYCOUNT 7", "FORCE"])
-        yield f"XADD {key} {chance.choice(['', '', f'{policy} {limit}'])} {number}-0 a 1"
-        yield chance.choice(
+        group, policy = rng.choice("gh"), rng.choice(["", "KEEPREF", "DELREF", "ACKED"])
+        ids = f"IDS 2 {rng.randint(1, number)}-0 {rng.randint(1, number)}"
+        limit = rng.choice([f"MAXLEN {rng.randint(5, 20)}", f"MINID {max(0, number - 12)}"])
+        release = rng.choice(["SILENT", "FAIL"])
+        option = rng.choice(["", "RETRYCOUNT 7", "FORCE"])
+        yield f"XADD {key} {rng.choice(['', '', f'{policy} {limit}'])} {number}-0 a 1"
+        yield rng.choice(
             [
                 f"XREADGROUP GROUP {group} ann COUNT 4 STREAMS {key} >",
                 f"XREADGROUP GROUP {group} bob COUNT 2 NOACK STREAMS {key} >",

@@ -181,28 +181,28 @@ CASES = [
 
 @pytest.mark.parametrize(("kind", "package", "seed"), CASES)
 def test_a_flush_loses_no_more_than_status_has_said(kind, package, seed, tmp_path):
-    chance = random.Random(seed)  # noqa: S311
+    rng = random.Random(seed)  # noqa: S311
     last_fault = FAULTS[seed % len(FAULTS)]
-    earlier = [chance.choice(WORK), chance.choice(FAULTS), chance.choice(WORK), Site.start_archiver]
-    story = [*earlier * chance.randrange(2), last_fault, *chance.choices(WORK, k=STEPS)]
+    earlier = [rng.choice(WORK), rng.choice(FAULTS), rng.choice(WORK), Site.start_archiver]
+    story = [*earlier * rng.randrange(2), last_fault, *rng.choices(WORK, k=STEPS)]
     with ExitStack() as stack:
-        site = Site(tmp_path, stack, kind, package)
-        site.adds_jobs()
-        site.adds_jobs_without_events()
-        site.start_archiver()
+        backup_env = Site(tmp_path, stack, kind, package)
+        backup_env.adds_jobs()
+        backup_env.adds_jobs_without_events()
+        backup_env.start_archiver()
         for step in story:
-            step(site)
-        status = open_backup(site.address).status(at_address(site.url))
-        site.archiver_is_killed()
-        site.server.call("FLUSHALL")
-        sturdis("restore", site.address, "--all-queues", "--into", site.url, "--yes")
-        back = set(site.server.call("EVAL", NUMBERS, 0))
+            step(backup_env)
+        status = open_backup(backup_env.address).status(at_address(backup_env.url))
+        backup_env.archiver_is_killed()
+        backup_env.server.call("FLUSHALL")
+        sturdis("restore", backup_env.address, "--all-queues", "--into", backup_env.url, "--yes")
+        back = set(backup_env.server.call("EVAL", NUMBERS, 0))
     names = [step.__name__ for step in story]
     if last_fault is Site.nothing_fails:
         assert not status.problems, names
     assert status.problems or status.stored_until_ms, names
     until_ms = status.stored_until_ms or 0
-    promised = {number for number, time_ms in site.added.items() if time_ms < until_ms}
+    promised = {number for number, time_ms in backup_env.added.items() if time_ms < until_ms}
     assert promised <= back, (names, status.summary)
 
 
@@ -212,15 +212,15 @@ def test_a_flush_loses_no_more_than_status_has_said(kind, package, seed, tmp_pat
 )
 def test_status_fails_as_soon_as_a_job_is_not_stored(fault, code, tmp_path):
     with ExitStack() as stack:
-        site = Site(tmp_path, stack, "exports", "bullmq")
-        site.adds_jobs()
-        site.start_archiver()
-        site.adds_jobs()
+        backup_env = Site(tmp_path, stack, "exports", "bullmq")
+        backup_env.adds_jobs()
+        backup_env.start_archiver()
+        backup_env.adds_jobs()
         before_ms = clock.now_ms()
-        healthy = open_backup(site.address).status(at_address(site.url))
-        fault(site)
-        site.adds_jobs()
-        failing = open_backup(site.address).status(at_address(site.url))
+        healthy = open_backup(backup_env.address).status(at_address(backup_env.url))
+        fault(backup_env)
+        backup_env.adds_jobs()
+        failing = open_backup(backup_env.address).status(at_address(backup_env.url))
     assert (healthy.faults, healthy.stored_until_ms >= before_ms) == ((), True)
     assert [fault.code for fault in failing.faults] == [code]
-    assert failing.stored_until_ms < max(site.added.values())
+    assert failing.stored_until_ms < max(backup_env.added.values())

@@ -37,9 +37,9 @@ def writing(target: str):
     acknowledged, over = [0], threading.Event()
 
     def write() -> None:
-        with Link(address.parse(target)) as link:
+        with Link(address.parse(target)) as conn:
             while not over.is_set():
-                link.call("EVAL", TWO_WRITES, 1, f"k{acknowledged[0]}")
+                conn.call("EVAL", TWO_WRITES, 1, f"k{acknowledged[0]}")
                 acknowledged[0] += 1
 
     writer = threading.Thread(target=write)
@@ -57,8 +57,8 @@ def test_copy_under_load_has_all_acknowledged_writes(server, tmp_path):
     with running("--data", str(tmp_path / "data"), "--server", server) as up:
         with writing(up.url) as acknowledged:
             before = acknowledged()
-            answer = copy(up.url, tmp_path / "copy")
-            assert answer.returncode == 0, answer
+            result = copy(up.url, tmp_path / "copy")
+            assert result.returncode == 0, result
             after = acknowledged()
         assert after > before
         assert up.cli("config", "get", "aof-disable-auto-gc").endswith("no")
@@ -77,11 +77,11 @@ def test_copy_of_idle_server_has_the_same_digest(program, tmp_path):
         for number in range(100):
             server.call("HSET", f"h{number % 7}", f"f{number}", "v" * number)
         server.call("EVAL", TWO_WRITES, 1, "k")
-        answer = copy(url(server), tmp_path / "copy")
+        result = copy(url(server), tmp_path / "copy")
         digest = server.call("DEBUG", "DIGEST")
-    told = json.loads(answer.stdout)
-    assert told["left_out"] == 0
-    assert sorted(told["files"]) == sorted(
+    report = json.loads(result.stdout)
+    assert report["left_out"] == 0
+    assert sorted(report["files"]) == sorted(
         path.name for path in (tmp_path / "copy/appendonlydir").iterdir()
     )
     with start_server(tmp_path / "copy", *AOF, server=program) as server:
@@ -130,8 +130,8 @@ def test_next_copy_cleans_up_after_a_killed_one(tmp_path):
         process.kill()
         process.wait()
         assert keeps_history(server) == "yes"
-        answer = sturdis("up", "--data", str(tmp_path / "copy"))
-        assert (answer.returncode, error_code(answer)) == (11, "data.foreign"), "it looks like none"
+        result = sturdis("up", "--data", str(tmp_path / "copy"))
+        assert (result.returncode, error_code(result)) == (11, "data.foreign"), "it looks like none"
         server.call("CONFIG", "SET", "rdb-key-save-delay", 0)
         end_rewrite(server)
         assert copy(url(server), tmp_path / "copy").returncode == 0
@@ -152,10 +152,10 @@ def test_copies_into_the_root_of_a_volume(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         command = [*STURDIS, "copy", str(volume), "--target", url(server)]
         mounted = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, str(volume)]
-        answer = subprocess.run(
+        result = subprocess.run(
             [*mounted, str(volume), *command], capture_output=True, text=True, check=True
         )
-    assert answer.stdout.split()[-3:] == ["appendonlydir", "lost+found", "server.json"]
+    assert result.stdout.split()[-3:] == ["appendonlydir", "lost+found", "server.json"]
 
 
 def test_keeps_aof_auto_gc_disabled_if_it_was(tmp_path):
@@ -167,8 +167,8 @@ def test_keeps_aof_auto_gc_disabled_if_it_was(tmp_path):
 @pytest.mark.slow
 def test_concurrent_copies_to_one_folder_do_not_collide(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
-        answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
-        assert (answer.returncode, error_code(answer)) == (11, "data.locked")
+        result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
+        assert (result.returncode, error_code(result)) == (11, "data.locked")
         assert (tmp_path / "copy/.copying/appendonlydir").is_dir(), "the first goes on"
         assert process.poll() is None
 
@@ -176,8 +176,8 @@ def test_concurrent_copies_to_one_folder_do_not_collide(tmp_path):
 @pytest.mark.slow
 def test_concurrent_copies_of_one_server_do_not_collide(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
-        answer = sturdis("copy", str(tmp_path / "other"), "--target", url(server))
-        assert (answer.returncode, error_code(answer)) == (11, "data.locked")
+        result = sturdis("copy", str(tmp_path / "other"), "--target", url(server))
+        assert (result.returncode, error_code(result)) == (11, "data.locked")
         assert keeps_history(server) == "yes", "the first goes on"
         assert process.poll() is None
         assert {path.name for path in tmp_path.iterdir()} == {"data", "copy"}
@@ -206,17 +206,17 @@ def test_concurrent_rewrite_loses_nothing(tmp_path):
         server.call("SET", "k", "v")
         rewriting = CopySource(address.parse(url(server)))
         files = CopyFolder(tmp_path / "copy")
-        origin = rewriting.origin()
-        with files.unfinished(), rewriting.keeping_history():
-            manifest = files.manifest(origin)
+        origin = rewriting.locate_aof()
+        with files.open_work_dir(), rewriting.preserve_aof_files():
+            manifest = files.read_manifest(origin)
             rewriting.rewrite(lambda _step: None)
-            assert files.manifest(origin).loaded != manifest.loaded
+            assert files.read_manifest(origin).active_files != manifest.active_files
             left_out = files.copy(origin, manifest, lambda _step: None)
-            copying.require_kept(manifest, files.manifest(origin))
+            copying.require_kept(manifest, files.read_manifest(origin))
             files.finish(origin, manifest, left_out)
         wait_until(
-            lambda: {one.name for one in files.manifest(origin).entries}.isdisjoint(
-                {one.name for one in manifest.entries}
+            lambda: {entry.name for entry in files.read_manifest(origin).entries}.isdisjoint(
+                {entry.name for entry in manifest.entries}
             ),
             "the files that were replaced go",
         )
@@ -243,19 +243,19 @@ INCREMENT = "appendonlydir/appendonly.aof.1.incr.aof"
 
 def copied_by_hand(data: Path) -> copying.Copied:
     files = CopyFolder(data.parent / "copy")
-    with files.unfinished():
-        manifest = files.manifest(of(data))
+    with files.open_work_dir():
+        manifest = files.read_manifest(of(data))
         left_out = files.copy(of(data), manifest, lambda _step: None)
         return files.finish(of(data), manifest, left_out)
 
 
 def test_omits_a_partial_write(data):
-    whole = (data / INCREMENT).read_bytes()
+    content = (data / INCREMENT).read_bytes()
     torn = MULTI + command(b"SET", b"x", b"y" * (2 << 20))
-    (data / INCREMENT).write_bytes(whole + torn)
+    (data / INCREMENT).write_bytes(content + torn)
     copied = copied_by_hand(data)
     assert (copied.left_out, copied.server) == (len(torn), "valkey 9.1.2")
-    assert (data.parent / "copy" / INCREMENT).read_bytes() == whole
+    assert (data.parent / "copy" / INCREMENT).read_bytes() == content
     with running("--data", copied.folder, "--server", "embedded") as up:
         assert up.cli("get", "k") == "v"
 
@@ -266,21 +266,21 @@ def test_omits_a_partial_write(data):
 def test_damage_is_not_copied(name, right, data):
     before, _right, behind = (data / name).read_bytes().rpartition(right)
     (data / name).write_bytes(before + b"x" * len(right) + behind)
-    with pytest.raises(DataError) as refused:
+    with pytest.raises(DataError) as exc_info:
         copied_by_hand(data)
-    assert refused.value.code == "data.corrupt"
+    assert exc_info.value.code == "data.corrupt"
     assert {path.name for path in data.parent.iterdir()} == {"data"}
 
 
 def test_detects_files_of_another_server_at_the_same_path(data):
-    manifest = CopyFolder(data.parent / "copy").manifest(of(data))
-    with pytest.raises(TargetError) as refused:
+    manifest = CopyFolder(data.parent / "copy").read_manifest(of(data))
+    with pytest.raises(TargetError) as exc_info:
         copying.require_rewritten(of(data), manifest, manifest)
-    assert refused.value.code == "target.files_elsewhere"
+    assert exc_info.value.code == "target.files_elsewhere"
 
 
 def test_reports_files_deleted_during_the_copy(data):
-    manifest = CopyFolder(data.parent / "copy").manifest(of(data))
-    with pytest.raises(DataError) as refused:
+    manifest = CopyFolder(data.parent / "copy").read_manifest(of(data))
+    with pytest.raises(DataError) as exc_info:
         copying.require_kept(manifest, Manifest(manifest.entries[1:]))
-    assert refused.value.code == "data.changed"
+    assert exc_info.value.code == "data.changed"

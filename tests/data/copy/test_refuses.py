@@ -15,24 +15,24 @@ def test_leaves_existing_destination_untouched(tmp_path):
     (tmp_path / "copy").mkdir()
     (tmp_path / "copy/mine").write_text("mine")
     with start_server(tmp_path / "data", *AOF) as server:
-        answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
-        assert (answer.returncode, error_code(answer)) == (11, "data.not_empty")
+        result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
+        assert (result.returncode, error_code(result)) == (11, "data.not_empty")
         (tmp_path / "copy/mine").unlink()
         assert copy(url(server), tmp_path / "copy").returncode == 0, "an empty folder is none"
 
 
 def test_rejects_server_without_aof(tmp_path):
     with start_server(tmp_path / "data") as server:
-        answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
-    assert (answer.returncode, error_code(answer)) == (13, "target.no_aof")
-    assert f"sturdis verify {url(server)}\n" in answer.stderr
+        result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
+    assert (result.returncode, error_code(result)) == (13, "target.no_aof")
+    assert f"sturdis verify {url(server)}\n" in result.stderr
 
 
 def test_rejects_files_that_are_not_local(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         (tmp_path / "data/appendonlydir").rename(tmp_path / "moved")
-        answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
-    assert (answer.returncode, error_code(answer)) == (13, "target.files_elsewhere")
+        result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
+    assert (result.returncode, error_code(result)) == (13, "target.files_elsewhere")
     assert not (tmp_path / "copy").exists()
 
 
@@ -40,32 +40,32 @@ def test_rejects_files_that_are_not_local(tmp_path):
 def test_reports_unreadable_files(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         (tmp_path / "data/appendonlydir/appendonly.aof.manifest").chmod(0)
-        answer = sturdis_of_an_ordinary_user(
+        result = sturdis_of_an_ordinary_user(
             "copy", str(tmp_path / "copy"), "--target", url(server)
         )
-    assert (answer.returncode, error_code(answer)) == (13, "target.files_elsewhere")
-    assert "Permission denied" in answer.stderr
+    assert (result.returncode, error_code(result)) == (13, "target.files_elsewhere")
+    assert "Permission denied" in result.stderr
 
 
 def test_reports_missing_config_permission(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         server.call("ACL", "SETUSER", "default", "-config")
-        answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
-    assert (answer.returncode, error_code(answer)) == (13, "target.not_allowed")
+        result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
+    assert (result.returncode, error_code(result)) == (13, "target.not_allowed")
 
 
 def test_reports_unwritable_destination(tmp_path):
     (tmp_path / "file").write_text("mine")
     with start_server(tmp_path / "data", *AOF) as server:
-        answer = sturdis("copy", str(tmp_path / "file/copy"), "--target", url(server))
-    assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
+        result = sturdis("copy", str(tmp_path / "file/copy"), "--target", url(server))
+    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
 
 
 def test_reports_unwritable_state_folder_before_any_change(tmp_path):
     (tmp_path / "file").write_text("mine")
     environ = {**os.environ, "XDG_STATE_HOME": str(tmp_path / "file/state")}
     with start_server(tmp_path / "data", *AOF) as server:
-        answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server), env=environ)
-        assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
+        result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server), env=environ)
+        assert (result.returncode, error_code(result)) == (11, "data.not_writable")
         assert keeps_history(server) == "no"
     assert {path.name for path in tmp_path.iterdir()} == {"data", "file"}

@@ -40,9 +40,9 @@ def has_streams(server):
     )
 
 
-def advised(answer):
+def advised(result):
     """Type the first command that an error advises."""
-    command = answer.stderr[answer.stderr.rindex("Fix:") :].partition("sturdis ")[2]
+    command = result.stderr[result.stderr.rindex("Fix:") :].partition("sturdis ")[2]
     type_line(f"sturdis {command.splitlines()[0]} --yes")
 
 
@@ -73,14 +73,14 @@ def test_lists_all_incompatible_data_at_once(tmp_path):
         start_server(tmp_path / "new", "--databases", "2", "--rename-command", "CONFIG", "") as new,
     ):
         old.call_all([("ARSET", "a", 0, "x"), ("SELECT", 5), ("VADD", "v", "VALUES", 1, 1, "e")])
-        refused = migrate(old, new)
-        assert error_code(refused) == "migrate.not_suited"
-        for words in (
+        result = migrate(old, new)
+        assert error_code(result) == "migrate.not_suited"
+        for fragment in (
             "1 key of type array (such as a)",
             "not have the vectorset module",
             "database 5",
         ):
-            assert words in refused.stderr
+            assert fragment in result.stderr
         assert (old.call("EXISTS", NOTE_KEY), new.call("DBSIZE")) == (0, 0)
         old.call_all([("FLUSHALL",), ("XADD", "s", "IDMP", "producer", "one", "*", "a", "b")])
         assert "idempotency records" in migrate(old, new).stderr
@@ -128,10 +128,10 @@ class TestTheWayBackToAnOlderRelease:
                 in migrate(old, new, "--abort", *options).stderr
             )
         new.call("HPERSIST", "h", "FIELDS", 1, "token")
-        refused = migrate(old, new, "--abort")
-        assert "does not support: HPERSIST, HSETEX" in refused.stderr
+        result = migrate(old, new, "--abort")
+        assert "does not support: HPERSIST, HSETEX" in result.stderr
         assert old.call("HGETALL", "h") == (b"a", b"1")
-        advised(refused)
+        advised(result)
         assert (old.call("HGET", "h", "token"), old.call("SET", "later", 1)) == (b"v", b"OK")
 
     def test_fails_for_a_write_that_the_preflight_could_not_see(self, moved):

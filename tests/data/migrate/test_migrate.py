@@ -72,11 +72,11 @@ def test_migration_and_rollback_lose_and_duplicate_no_job(source, target, langua
         jobs.wait_until_added(PATIENCE)
         drain(service.address)
         jobs.end()
-        told = account(service.address, log)
+        accounting = account(service.address, log)
         assert old.info("replication")["role"] == "master"
     assert not unpromised(log)
-    assert told.fates == {Fate.PROCESSED: told.asked}
-    assert (told.duplicates, told.done_twice) == ({}, 0)
+    assert accounting.outcome_counts == {Fate.PROCESSED: accounting.asked}
+    assert (accounting.duplicates, accounting.done_twice) == ({}, 0)
 
 
 @pytest.mark.slow
@@ -106,10 +106,10 @@ def test_clients_with_a_fixed_address_are_waited_for(source, target, language, t
             jobs.wait_until_added(PATIENCE)
             drain(Address(LOOPBACK, new.port))
             jobs.end()
-        told = account(Address(LOOPBACK, new.port), log)
+        accounting = account(Address(LOOPBACK, new.port), log)
         assert text(old.call("SET", "late", 1)).startswith("READONLY")
-    assert told.fates == {Fate.PROCESSED: told.asked}
-    assert (told.duplicates, told.done_twice) == ({}, 0)
+    assert accounting.outcome_counts == {Fate.PROCESSED: accounting.asked}
+    assert (accounting.duplicates, accounting.done_twice) == ({}, 0)
 
 
 @pytest.mark.slow
@@ -215,7 +215,9 @@ def test_key_expiring_during_the_copy_never_becomes_permanent(tmp_path):
             Link(Address(LOOPBACK, new.port)) as target,
         ):
             due = int(old.info("server")["server_time_usec"]) // 1000 + 500
-            locks = [("SET", f"lock:{at}", 1, "PXAT", due + at // 20) for at in range(20_000)]
+            locks = [
+                ("SET", f"lock:{index}", 1, "PXAT", due + index // 20) for index in range(20_000)
+            ]
             assert set(source.call_all(locks)) == {b"OK"}
             source.call("HSET", "hash", "lasts", 1, "ends", 2)
             source.call("HPEXPIREAT", "hash", due + 1_000_000, "FIELDS", 1, "ends")
@@ -236,11 +238,11 @@ def test_key_expiring_during_the_copy_never_becomes_permanent(tmp_path):
 def test_lock_expiring_during_the_copy_is_not_a_client_write(tmp_path):
     with two_servers(tmp_path) as (old, new):
         with Link(Address(LOOPBACK, old.port)) as source:
-            source.call_all([("SET", f"lock:{at}", 1, "EX", 1_000) for at in range(5_000)])
+            source.call_all([("SET", f"lock:{index}", 1, "EX", 1_000) for index in range(5_000)])
         ended: list[Reply] = []
 
-        def end_a_lock(told: str) -> None:
-            locks = new.call("KEYS", "lock:*") if "copying keys" in told else ()
+        def end_a_lock(message: str) -> None:
+            locks = new.call("KEYS", "lock:*") if "copying keys" in message else ()
             if isinstance(locks, tuple) and locks:
                 ended.append(new.call("DEL", text(locks[0])))  # as the server does in time
 
@@ -257,9 +259,9 @@ def test_functions_are_copied_and_missing_users_named(tmp_path):
         old.call("FUNCTION", "LOAD", LIBRARY.format(api="redis"))
         old.call("ACL", "SETUSER", "alice", "on", "nopass", "+@all")
         add_job(old)
-        answer = migrate(old, new, "--copy")
-        assert answer.returncode == 0, answer.stderr
-        assert "missing on the new server: alice" in answer.stderr
+        result = migrate(old, new, "--copy")
+        assert result.returncode == 0, result.stderr
+        assert "missing on the new server: alice" in result.stderr
         assert new.call("FCALL", "answer", 0) == 42
 
 
@@ -268,15 +270,15 @@ def test_functions_that_the_target_cannot_load_are_refused_before_the_move(tmp_p
     with two_servers(tmp_path, target=ROWS["redis-7.0"].server) as (old, new):
         old.call("FUNCTION", "LOAD", LIBRARY.format(api="server"))
         add_job(old)
-        refused = migrate(old, new)
-        assert "error[migrate.not_suited]" in refused.stderr
-        assert "cannot load the function library mails" in refused.stderr
+        result = migrate(old, new)
+        assert "error[migrate.not_suited]" in result.stderr
+        assert "cannot load the function library mails" in result.stderr
         assert (old.call("EXISTS", NOTE_KEY), new.call("FUNCTION", "LIST")) == (0, ())
 
 
 @pytest.mark.slow
 def test_clients_that_keep_their_address_are_forwarded(tmp_path):
-    log, at = tmp_path / "log", tmp_path / "printed"
+    log, output_path = tmp_path / "log", tmp_path / "printed"
     with (
         two_servers(tmp_path) as (old, new),
         # A job whose reply ends with the killed command is stalled.
@@ -284,8 +286,8 @@ def test_clients_that_keep_their_address_are_forwarded(tmp_path):
     ):
         wait_for_events(log, Done, 50)
         for ending in (signal.SIGKILL, signal.SIGINT):
-            with at.open("w") as output, forwarding(old, new, output) as process:
-                wait_until(lambda: "Migrated" in at.read_text(), "clients are forwarded")
+            with output_path.open("w") as output, forwarding(old, new, output) as process:
+                wait_until(lambda: "Migrated" in output_path.read_text(), "clients are forwarded")
                 wait_for_events(log, Done, events_in(log, Done) + 50)
                 process.send_signal(ending)
         assert migrate(old, new, "--abort", "--wait", "60").returncode == 0
@@ -294,15 +296,15 @@ def test_clients_that_keep_their_address_are_forwarded(tmp_path):
         jobs.wait_until_added(PATIENCE)
         drain(Address(LOOPBACK, old.port))
         jobs.end()
-        told = account(Address(LOOPBACK, old.port), log)
+        accounting = account(Address(LOOPBACK, old.port), log)
         assert old.info("replication")["role"] == "master"
     assert not unpromised(log)
-    assert told.fates == {Fate.PROCESSED: told.asked}
+    assert accounting.outcome_counts == {Fate.PROCESSED: accounting.asked}
 
 
 def forwarding(old: Server, new: Server, output: IO[str]) -> subprocess.Popen[bytes]:
-    place = ("--from", url(old), "--to", url(new))
-    command = (*STURDIS, "migrate", *place, "--forward", "--yes", *GRACE)
+    server_args = ("--from", url(old), "--to", url(new))
+    command = (*STURDIS, "migrate", *server_args, "--forward", "--yes", *GRACE)
     return subprocess.Popen(command, stdout=output)
 
 
@@ -322,9 +324,9 @@ def test_servers_with_tls_and_passwords_keep_their_own(tmp_path):
         for goal in ((), ("--abort",), (), ("--confirm",)):
             ended = sturdis(*command, *files, *goal)
             assert ended.returncode == 0, ended.stderr
-        with Link(Address(LOOPBACK, new.plain_port, password="new")) as link:
-            assert link.call("CONFIG", "GET", "masterauth") == (b"masterauth", b"")
-            assert link.call("EXISTS", NOTE_KEY) == 0
+        with Link(Address(LOOPBACK, new.plain_port, password="new")) as conn:
+            assert conn.call("CONFIG", "GET", "masterauth") == (b"masterauth", b"")
+            assert conn.call("EXISTS", NOTE_KEY) == 0
 
 
 def with_file(folder: Path) -> str:
@@ -356,9 +358,9 @@ def test_reports_jobs_accepted_by_a_server_that_forgot_the_migration(tmp_path):
             assert "if redis://" in migrate(old, new).stdout
         with start_server(tmp_path / "source", *DURABLE, port=old.port) as old:
             add_job(old)
-            again = migrate(old, new)
-            assert again.returncode == 1
-            assert "1 job was added to redis://" in again.stdout
+            rerun = migrate(old, new)
+            assert rerun.returncode == 1
+            assert "1 job was added to redis://" in rerun.stdout
             assert add_job(old).startswith("READONLY")
 
 

@@ -35,9 +35,9 @@ def observed(place: tuple[str, int] = THERE, **fields: str) -> Observed:
     ],
 )
 def test_rejects_migration_that_would_fail(survey, why):
-    with pytest.raises(MigrateError) as refused:
+    with pytest.raises(MigrateError) as exc_info:
         preflight.refuse_unsuited(survey)
-    assert why in refused.value.why
+    assert why in exc_info.value.why
 
 
 def test_accepts_minimum_requirements():
@@ -56,8 +56,8 @@ def test_monitoring_connections_are_not_clients():
         "id=7 addr=10.0.0.7:1 name= age=700 idle=9 flags=N cmd=info",
         "id=8 addr=10.0.0.8:1 name= age=0 idle=0 flags=N cmd=info",
     )
-    found = preflight.clients("\n".join(lines), "sturdis-migrate")
-    assert [client.address for client in found] == ["10.0.0.4:1", "10.0.0.5:1", "10.0.0.6:1"]
+    clients = preflight.clients("\n".join(lines), "sturdis-migrate")
+    assert [client.address for client in clients] == ["10.0.0.4:1", "10.0.0.5:1", "10.0.0.6:1"]
 
 
 def test_provider_without_aof_only_warns():
@@ -67,9 +67,9 @@ def test_provider_without_aof_only_warns():
 
     for key, provider in providers.BY_KEY.items():
         if provider.persistence == "file":
-            with pytest.raises(MigrateError) as refused:
+            with pytest.raises(MigrateError) as exc_info:
                 preflight.refuse_unsuited(moving_to(key))
-            assert provider.durability in refused.value.do
+            assert provider.durability in exc_info.value.do
         else:
             preflight.refuse_unsuited(moving_to(key))
     assert "only if there is a replica" in " ".join(preflight.warnings(moving_to("elasticache")))
@@ -95,23 +95,23 @@ def test_rejects_less_durable_target(before, after, why):
     if not why:
         preflight.refuse_unsuited(survey)
         return
-    with pytest.raises(MigrateError) as refused:
+    with pytest.raises(MigrateError) as exc_info:
         preflight.refuse_unsuited(survey)
-    assert why in refused.value.why
+    assert why in exc_info.value.why
 
 
 def test_valkey_field_expiry_requires_valkey_9():
     fields = {"valkey_version": "9.1.2", "db0": "keys=1,keys_with_volatile_items=1"}
     for version, copies in {"redis": "8.0.0", "valkey": "9.0.0"}.items():
         target = observed(THERE, **{f"{version}_version": copies})
-        assert Survey(observed(THERE, **fields), target).copies == (version == "redis")
-        assert not Survey(observed(THERE, **fields | {"db0": "keys=1"}), target).copies
+        assert Survey(observed(THERE, **fields), target).uses_copy == (version == "redis")
+        assert not Survey(observed(THERE, **fields | {"db0": "keys=1"}), target).uses_copy
 
 
 def test_server_with_only_a_marker_is_empty():
-    found = observed(db0="keys=1,expires=0", db0_distrib_strings_sizes="256=1")
-    assert replace(found, note=Note("one", "redis://old", "redis://new", begun=0)).is_empty
-    assert not found.is_empty
+    server = observed(db0="keys=1,expires=0", db0_distrib_strings_sizes="256=1")
+    assert replace(server, note=Note("one", "redis://old", "redis://new", begun=0)).is_empty
+    assert not server.is_empty
 
 
 REDIS_8 = {"ReJSON": 80200, "bf": 80200, "search": 80201, "timeseries": 80200, "vectorset": 1}
@@ -130,18 +130,18 @@ REDIS_8 = {"ReJSON": 80200, "bf": 80200, "search": 80201, "timeseries": 80200, "
 )
 def test_copies_keys_if_module_data_would_crash_the_target(source, target, copies):
     survey = Survey(replace(observed(), **source), replace(observed(), **target))
-    assert survey.copies == copies
+    assert survey.uses_copy == copies
 
 
 def test_keys_of_a_bundled_module_are_refused_for_a_pod():
     source, pod = replace(observed(), modules=REDIS_8), replace(observed(), is_pod=True)
-    found = Inventory((OtherKeys("ReJSON-RL", 3, "user:1"),))
-    with pytest.raises(MigrateError) as refused:
-        preflight.refuse_unsuited(Survey(source, pod, inventory=found))
-    assert "has 3 keys of type" in refused.value.why
-    assert "(such as user:1), but the new server does not have the ReJSON" in refused.value.why
-    assert "do not load the modules" in refused.value.why
-    preflight.refuse_unsuited(Survey(source, replace(pod, modules=REDIS_8), inventory=found))
+    inventory = Inventory((OtherKeys("ReJSON-RL", 3, "user:1"),))
+    with pytest.raises(MigrateError) as exc_info:
+        preflight.refuse_unsuited(Survey(source, pod, inventory=inventory))
+    assert "has 3 keys of type" in exc_info.value.why
+    assert "(such as user:1), but the new server does not have the ReJSON" in exc_info.value.why
+    assert "do not load the modules" in exc_info.value.why
+    preflight.refuse_unsuited(Survey(source, replace(pod, modules=REDIS_8), inventory=inventory))
 
 
 def test_on_dragonfly_only_connections_to_the_data_port_are_clients():
@@ -151,5 +151,5 @@ def test_on_dragonfly_only_connections_to_the_data_port_are_clients():
         "id=3 addr=10.0.0.3:1 laddr=10.0.0.9:6379 fd=3 http=true tid=0 age=9 idle=1",
         "id=4 addr=10.0.0.4:1 laddr=10.0.0.9:6379 fd=4 name= tid=0 age=9 idle=1",
     )
-    found = preflight.clients("\n".join(lines), "sturdis-migrate")
-    assert [client.address for client in found] == ["10.0.0.4:1"]
+    clients = preflight.clients("\n".join(lines), "sturdis-migrate")
+    assert [client.address for client in clients] == ["10.0.0.4:1"]

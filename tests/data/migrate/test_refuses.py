@@ -64,8 +64,8 @@ def require_refused(source: Server, target: Server, code: str, words: str) -> No
 
 def test_rejects_target_with_data(source, target):
     target.call("SELECT", 3)
-    with Link(Address(LOOPBACK, target.port, db=3)) as link:
-        link.call("SET", "theirs", 1)
+    with Link(Address(LOOPBACK, target.port, db=3)) as conn:
+        conn.call("SET", "theirs", 1)
     require_refused(source, target, "migrate.not_empty", "the new server is not empty")
 
 
@@ -88,12 +88,12 @@ def test_rejects_marker_of_a_newer_sturdis(side, options, source, target):
 def test_marker_is_versioned_and_readable_without_a_version(target):
     note = Note("id", "redis://old", "redis://new", begun=1)
     with MovingServer(Address(LOOPBACK, target.port)) as server:
-        server.write_note(note)
-        assert server.look().note == note
+        server.write_marker(note)
+        assert server.inspect().note == note
         stored = json.loads(target.call("GET", NOTE_KEY))
         assert stored.pop("format") == 1
         target.call("SET", NOTE_KEY, json.dumps(stored))
-        assert server.look().note == note
+        assert server.inspect().note == note
 
 
 def test_rejects_same_server_under_another_name(source):
@@ -226,16 +226,16 @@ def test_rejects_user_who_cannot_read_all_keys(tmp_path):
 def test_detects_writes_to_the_target_during_the_copy(tmp_path):
     with two_servers(tmp_path) as (old, new):
         old.call("MSET", *(word for key in range(5_000) for word in (f"key:{key}", key)))
-        told = []
+        messages = []
 
         def interfere(text: str) -> None:
-            told.append(text)
+            messages.append(text)
             if "copying keys" in text:
                 new.call("LPUSH", "theirs", 1)
 
-        with pytest.raises(MigrateError) as refused:
+        with pytest.raises(MigrateError) as exc_info:
             run.migrate(url(old), url(new), agree=lambda _plan: True, tell=interfere, copies=True)
-        assert refused.value.code == "migrate.clients"
+        assert exc_info.value.code == "migrate.clients"
         assert new.call("LLEN", "theirs") == 1
         assert old.call("SET", "later", 1) == b"OK"
         with Link(Address(LOOPBACK, new.port)) as early:

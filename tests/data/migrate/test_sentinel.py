@@ -39,12 +39,12 @@ def servers(tmp_path):
 
 
 def down_after(group):
-    found = set()
+    values = set()
     for sentinel in group.sentinels.addresses:
-        with Link(group.with_password(sentinel)) as link:
-            master = fields(link.call("SENTINEL", "MASTER", group.sentinels.master_name))
-            found.add(int(master[DOWN_AFTER]))
-    return found
+        with Link(group.with_password(sentinel)) as conn:
+            master = fields(conn.call("SENTINEL", "MASTER", group.sentinels.master_name))
+            values.add(int(master[DOWN_AFTER]))
+    return values
 
 
 def replicas(group):
@@ -63,7 +63,7 @@ def test_no_job_is_lost_under_load_nor_by_a_failover_afterwards(servers, tmp_pat
     ):
         wait_for_events(log, Done, 50)
         moved = run.migrate(url(old), sentinel, agree=bool, clients_of=service, grace=3)
-        assert (moved.done, moved.plan.survey.copies) == (True, False)
+        assert (moved.done, moved.plan.survey.uses_copy) == (True, False)
         for replica in replicas(group):
             assert json.loads(group.call("GET", "sturdis:migrate", at=replica))["turn"] == 1
         wait_for_events(log, Done, events_in(log, Done) + 50)
@@ -72,14 +72,14 @@ def test_no_job_is_lost_under_load_nor_by_a_failover_afterwards(servers, tmp_pat
         drain(group.master)
         jobs.end()
     assert down_after(group) == {USUAL}
-    with Link(group.master) as link:
-        assert link.call("CONFIG", "GET", "masterauth")[1] == group.password.encode()
+    with Link(group.master) as conn:
+        assert conn.call("CONFIG", "GET", "masterauth")[1] == group.password.encode()
     group.signal(signal.SIGKILL)
     group.wait_for_promotion()
-    told = account(group.master, log)
+    accounting = account(group.master, log)
     assert not unpromised(log)
-    assert told.fates == {Fate.PROCESSED: told.asked}
-    assert (told.duplicates, told.done_twice) == ({}, 0)
+    assert accounting.outcome_counts == {Fate.PROCESSED: accounting.asked}
+    assert (accounting.duplicates, accounting.done_twice) == ({}, 0)
     confirmed = sturdis("migrate", "--from", url(old), *moved.plan.to, "--confirm", "--yes")
     assert confirmed.returncode == 0, confirmed.stderr
 

@@ -34,12 +34,12 @@ def made(draw: st.DrawFn) -> dict[str, Any]:
 
 def merged(service: dict[str, Any], change: dict[str, Any] | None) -> dict[str, Any]:
     """Merge a change into a Service as the API server does (RFC 7396)."""
-    found = copy.deepcopy(service)
+    manifest = copy.deepcopy(service)
     if change is not None:
-        selector = found["spec"]["selector"] | change["spec"]["selector"]
+        selector = manifest["spec"]["selector"] | change["spec"]["selector"]
         kept = {key: value for key, value in selector.items() if value is not None}
-        found["spec"] |= {"selector": kept, "ports": change["spec"]["ports"]}
-    return found
+        manifest["spec"] |= {"selector": kept, "ports": change["spec"]["ports"]}
+    return manifest
 
 
 @pytest.mark.slow
@@ -48,11 +48,11 @@ def test_service_is_redirected_and_restored(service, labels, target):
     before = services.former(service, None)
     pod = {"metadata": {"labels": {services.POD_NAME: "queue-0"}}, "spec": {"containers": []}}
     keeper = services.keeper(REF, before, pod, 6379)
-    wanted = services.led_to(before, labels, 6379, target)
-    led = merged(service, services.change(service, wanted))
+    desired = services.led_to(before, labels, 6379, target)
+    led = merged(service, services.change(service, desired))
     assert led["spec"]["selector"] == labels
-    assert {one["targetPort"] for one in led["spec"]["ports"] if one["port"] == 6379} == {target}
-    assert services.change(led, wanted) is None
+    assert {port["targetPort"] for port in led["spec"]["ports"] if port["port"] == 6379} == {target}
+    assert services.change(led, desired) is None
     noted = services.former(led, keeper)  # by the next run
     assert merged(led, services.change(led, noted)) == service
 
@@ -79,10 +79,10 @@ def test_another_host_is_refused():
     ],
 )
 def test_rejects_service_that_cannot_be_redirected(service, new, why):
-    found = {"metadata": {"name": "queue"}, "spec": service}
-    with pytest.raises(ClusterError) as refused:
-        services.refuse_unmovable(found, REF, Ref(POD, "redis-0", new))
-    assert why in refused.value.why
+    manifest = {"metadata": {"name": "queue"}, "spec": service}
+    with pytest.raises(ClusterError) as exc_info:
+        services.refuse_unmovable(manifest, REF, Ref(POD, "redis-0", new))
+    assert why in exc_info.value.why
 
 
 def test_annotation_is_versioned_and_newer_is_rejected():

@@ -21,12 +21,12 @@ def server(tmp_path):
 @pytest.fixture
 def former_master(server):
     with MovingServer(Address(LOOPBACK, server.port)) as moving:
-        moving.refuse_second_run()  # This names the connection, so that it is not a client.
+        moving.reject_concurrent_run()  # This names the connection, so that it is not a client.
         yield moving
 
 
 def test_an_expired_pause_is_renewed_while_clients_are_disconnected(server, former_master):
-    former_master.pause_and_cut_clients(PATIENCE, grace=0)
+    former_master.pause_and_disconnect(PATIENCE, grace=0)
     former_master.close()
     server.call("CLIENT", "UNPAUSE")  # As if the pause had expired.
     assert disconnect_until_gone(former_master) == ()
@@ -40,7 +40,7 @@ def test_an_expired_pause_is_renewed_while_clients_are_disconnected(server, form
 def test_renewing_does_not_start_a_pause(server, former_master):
     former_master.renew_pause()
     assert server.call("INCR", "id") == 1
-    former_master.pause_and_cut_clients(PATIENCE, grace=0)
+    former_master.pause_and_disconnect(PATIENCE, grace=0)
     former_master.resume()
     former_master.renew_pause()
     assert server.call("INCR", "id") == 2

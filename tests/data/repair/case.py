@@ -21,10 +21,10 @@ def main() -> int:
     parser.add_argument("case", metavar="SEED:KIND:N")
     rows = {str(row): row for row in matrix.ROWS}
     parser.add_argument("--server", choices=rows)
-    asked = parser.parse_args()
-    seed, kind, number = asked.case.split(":")
+    args = parser.parse_args()
+    seed, kind, number = args.case.split(":")
     case = Case(int(seed), kind, int(number))
-    row = rows[asked.server] if asked.server else matrix.ROWS[case.seed % len(matrix.ROWS)]
+    row = rows[args.server] if args.server else matrix.ROWS[case.seed % len(matrix.ROWS)]
     source = sources(row.server, case.seed, [case.shape])[case.shape]
     folder = Path(tempfile.mkdtemp(prefix="repair-case-"))
     for name, files in {"whole": source.files, "damaged": case.damaged(source).files}.items():

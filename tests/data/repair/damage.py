@@ -39,76 +39,76 @@ Blow = Callable[[random.Random, bytes, int], tuple[bytes, int, int]]
 """Damages the data near an offset, and returns the new data and the damaged range."""
 
 
-def _size(dice: random.Random) -> int:
+def _size(rng: random.Random) -> int:
     """Pick a region size from a log-uniform distribution."""
-    return min(PAGE, int(2 ** dice.uniform(0, 12.01)))
+    return min(PAGE, int(2 ** rng.uniform(0, 12.01)))
 
 
-def _bit(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    flipped = bytes([whole[at] ^ (1 << dice.randrange(8))])
-    return whole[:at] + flipped + whole[at + 1 :], at, at + 1
+def _bit(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    flipped = bytes([data[at] ^ (1 << rng.randrange(8))])
+    return data[:at] + flipped + data[at + 1 :], at, at + 1
 
 
-def _byte(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    other = bytes([whole[at] ^ dice.randrange(1, 256)])
-    return whole[:at] + other + whole[at + 1 :], at, at + 1
+def _byte(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    other = bytes([data[at] ^ rng.randrange(1, 256)])
+    return data[:at] + other + data[at + 1 :], at, at + 1
 
 
-def _cut(_dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    return whole[:at], at, len(whole)
+def _cut(_rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    return data[:at], at, len(data)
 
 
-def _nuls(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    end = min(len(whole), at + _size(dice))
-    return whole[:at] + bytes(end - at) + whole[end:], at, end
+def _nuls(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    end = min(len(data), at + _size(rng))
+    return data[:at] + bytes(end - at) + data[end:], at, end
 
 
-def _nul_tail(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    kept = dice.choice((len(whole), max(at, len(whole) - _size(dice))))
-    return whole[:kept] + bytes(_size(dice)), kept, len(whole)
+def _nul_tail(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    kept = rng.choice((len(data), max(at, len(data) - _size(rng))))
+    return data[:kept] + bytes(_size(rng)), kept, len(data)
 
 
-def _duplicated(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    end = min(len(whole), at + _size(dice))
-    return whole[:end] + whole[at:], end, end
+def _duplicated(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    end = min(len(data), at + _size(rng))
+    return data[:end] + data[at:], end, end
 
 
-def _missing(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    end = min(len(whole), at + _size(dice))
-    return whole[:at] + whole[end:], at, end
+def _missing(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    end = min(len(data), at + _size(rng))
+    return data[:at] + data[end:], at, end
 
 
-def _swapped(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    size = dice.choice((512, PAGE))
-    at = min(at, len(whole) - 2 * size) // size * size
-    one, two = whole[at : at + size], whole[at + size : at + 2 * size]
-    return whole[:at] + two + one + whole[at + 2 * size :], at, at + 2 * size
+def _swapped(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    size = rng.choice((512, PAGE))
+    at = min(at, len(data) - 2 * size) // size * size
+    first, second = data[at : at + size], data[at + size : at + 2 * size]
+    return data[:at] + second + first + data[at + 2 * size :], at, at + 2 * size
 
 
-def _garbage(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    return whole[:at] + dice.randbytes(_size(dice)) + whole[at:], at, at
+def _garbage(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    return data[:at] + rng.randbytes(_size(rng)) + data[at:], at, at
 
 
-def _overwritten(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    end = min(len(whole), at + _size(dice))
-    return whole[:at] + dice.randbytes(end - at) + whole[end:], at, end
+def _overwritten(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    end = min(len(data), at + _size(rng))
+    return data[:at] + rng.randbytes(end - at) + data[end:], at, end
 
 
-def _repeated(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    some = _some_units(dice, whole, at)
-    return whole[: some.end] + whole[some.start :], some.end, some.end
+def _repeated(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    span = _some_units(rng, data, at)
+    return data[: span.end] + data[span.start :], span.end, span.end
 
 
-def _skipped(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, int]:
-    some = _some_units(dice, whole, at)
-    return whole[: some.start] + whole[some.end :], some.start, some.end
+def _skipped(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
+    span = _some_units(rng, data, at)
+    return data[: span.start] + data[span.end :], span.start, span.end
 
 
-def _some_units(dice: random.Random, whole: bytes, at: int) -> Unit:
+def _some_units(rng: random.Random, data: bytes, at: int) -> Unit:
     """Return a range of one to eight complete units near an offset."""
-    all_ = list(units(whole))
-    first = next(number for number, one in enumerate(all_) if one.end > at)
-    last = min(len(all_) - 1, first + dice.randrange(8))
+    all_ = list(units(data))
+    first = next(number for number, unit in enumerate(all_) if unit.end > at)
+    last = min(len(all_) - 1, first + rng.randrange(8))
     return Unit(all_[first].start, all_[last].end)
 
 
@@ -162,37 +162,39 @@ def shapes(kind: str) -> Sequence[str]:
     return WITH_BASE if kind.startswith("base") or kind in COPIES else FOR_ALL
 
 
-def damage(source: Source, kind: str, dice: random.Random) -> Damaged:
+def damage(source: Source, kind: str, rng: random.Random) -> Damaged:
     """Damage a folder in one way, or in two."""
-    if kind in SPECIAL and source.earlier and dice.random() < COPIED:
-        kind = dice.choice(COPIES)
+    if kind in SPECIAL and source.earlier and rng.random() < COPIED:
+        kind = rng.choice(COPIES)
     if kind in COPIES:
-        return _copied(source, kind, dice)
+        return _copied(source, kind, rng)
     files, marks = dict(source.files), []
-    for file, at, blow in sorted(_strokes(source, kind, dice), key=lambda one: -one[1]):
-        files[file], start, end = blow(dice, files[file], at)
+    for file, offset, blow in sorted(
+        _strokes(source, kind, rng), key=lambda mutation: -mutation[1]
+    ):
+        files[file], start, end = blow(rng, files[file], offset)
         marks.append(Mark(file, start, end))
     if kind == "manifest-lost":
         del files[MANIFEST]
     elif kind in MANIFESTS:
-        files[MANIFEST] = _manifest(dice, kind, files[MANIFEST])
+        files[MANIFEST] = _manifest(rng, kind, files[MANIFEST])
     if kind == "base-lost":
         del files[source.base]
         marks.append(Mark(source.base, 0, len(source.files[source.base])))
     return Damaged(files, tuple(marks), source.held)
 
 
-def _manifest(dice: random.Random, kind: str, whole: bytes) -> bytes:
+def _manifest(rng: random.Random, kind: str, data: bytes) -> bytes:
     if kind == "manifest-byte":
-        return _byte(dice, whole, dice.randrange(len(whole)))[0]
+        return _byte(rng, data, rng.randrange(len(data)))[0]
     if kind == "manifest-line":
-        lines = whole.splitlines(keepends=True)
-        lines.pop(dice.choice((0, -1)))
+        lines = data.splitlines(keepends=True)
+        lines.pop(rng.choice((0, -1)))
         return b"".join(lines)
     return b""
 
 
-def _copied(source: Source, kind: str, dice: random.Random) -> Damaged:
+def _copied(source: Source, kind: str, rng: random.Random) -> Damaged:
     """Copy a folder file by file while its server rewrites it."""
     assert source.earlier_held is not None
     before, after = source.earlier, source.files
@@ -204,9 +206,9 @@ def _copied(source: Source, kind: str, dice: random.Random) -> Damaged:
         return Damaged({**after, MANIFEST: before[MANIFEST]}, (), source.held)
     moments = (before, source.during, after)
     names = sorted({*before, *source.during, *after})
-    dice.shuffle(names)  # tools copy by name, by inode or as the file system lists
-    times = sorted([0, len(moments) - 1, *dice.choices(range(len(moments)), k=len(names) - 2)])
-    listed = moments[times[0]] if dice.random() < 1 / 2 else names
+    rng.shuffle(names)  # tools copy by name, by inode or as the file system lists
+    times = sorted([0, len(moments) - 1, *rng.choices(range(len(moments)), k=len(names) - 2)])
+    listed = moments[times[0]] if rng.random() < 1 / 2 else names
     files = {
         name: moments[time][name]
         for name, time in zip(names, times, strict=True)
@@ -216,25 +218,25 @@ def _copied(source: Source, kind: str, dice: random.Random) -> Damaged:
     return Damaged(files, (), source.held if is_new else source.earlier_held)
 
 
-def _strokes(source: Source, kind: str, dice: random.Random) -> Iterator[tuple[str, int, Blow]]:
+def _strokes(source: Source, kind: str, rng: random.Random) -> Iterator[tuple[str, int, Blow]]:
     """Yield (file, offset, mutation) tuples, to be applied from the highest offset down."""
     if kind in INSIDE:
-        file = dice.choice(source.increments)
-        yield file, _inside(dice, source.files[file]), INSIDE[kind]
+        file = rng.choice(source.increments)
+        yield file, _inside(rng, source.files[file]), INSIDE[kind]
     elif kind in TAIL or kind == "earlier-cut":
         blow = TAIL.get(kind, _cut)
-        file = source.increments[-1] if kind in TAIL else dice.choice(source.increments[:-1])
-        yield file, _inside(dice, source.files[file]), blow
+        file = source.increments[-1] if kind in TAIL else rng.choice(source.increments[:-1])
+        yield file, _inside(rng, source.files[file]), blow
     elif kind in BASE:
-        yield source.base, dice.randrange(len(source.files[source.base])), BASE[kind]
+        yield source.base, rng.randrange(len(source.files[source.base])), BASE[kind]
     elif kind in SPECIAL:
-        yield from _strokes(source, dice.choice((*TOGETHER, *TAIL, *BASE)), dice)
+        yield from _strokes(source, rng.choice((*TOGETHER, *TAIL, *BASE)), rng)
     elif kind == "two":
-        yield from _strokes(source, dice.choice(TOGETHER), dice)
+        yield from _strokes(source, rng.choice(TOGETHER), rng)
         others = (*TOGETHER, *TAIL, *(BASE if source.shape in WITH_BASE else ()))
-        yield from _strokes(source, dice.choice(others), dice)
+        yield from _strokes(source, rng.choice(others), rng)
 
 
-def _inside(dice: random.Random, whole: bytes) -> int:
+def _inside(rng: random.Random, data: bytes) -> int:
     """Draw an offset that is neither at the very beginning nor at the very end."""
-    return dice.randrange(len(whole) // 20, len(whole) * 19 // 20)
+    return rng.randrange(len(data) // 20, len(data) * 19 // 20)

@@ -83,12 +83,12 @@ def judge(case: Case, source: Source, folder: Path, mend: Mend) -> Outcome:
     bare = _held(source, data["bare"])
     fixed = _fixed(source, damaged, data["fixed"])
     following = frozenset(_following(source, damaged))
-    refused, held = "", None
+    error_code, held = "", None
     broken: list[str] = []
     try:
         mend(data["repaired"], source.server)
     except SturdisError as error:
-        refused = error.code
+        error_code = error.code
     else:
         objection = guarding.objection(data["repaired"], source.server)
         held, broken = _lived(source, data["repaired"])
@@ -96,7 +96,7 @@ def judge(case: Case, source: Source, folder: Path, mend: Mend) -> Outcome:
     harms = {"bare": harm(truth, bare), "fix": harm(truth, fixed), "repair": harm(truth, held)}
     outcome = Outcome(
         case, len(truth.jobs), frozenset(kept(truth, fixed)), frozenset(kept(truth, held)),
-        following, harms, refused,
+        following, harms, error_code,
     )  # fmt: skip
     rules = (*_short(outcome), *broken)
     # as after a bare start: a byte is wrong inside an id, or a SELECT among repeated units
@@ -110,16 +110,18 @@ def judge(case: Case, source: Source, folder: Path, mend: Mend) -> Outcome:
 
 def _lacks_a_database(source: Source, damaged: Damaged) -> bool:
     """Return whether the damage removed a SELECT command."""
-    return any(b"SELECT" in source.files[one.file][one.start : one.end] for one in damaged.marks)
+    return any(
+        b"SELECT" in source.files[mark.file][mark.start : mark.end] for mark in damaged.marks
+    )
 
 
 def kept(truth: Held, held: Held | None) -> Iterator[str]:
     """Yield the UUIDs of the acknowledged jobs that were loaded intact."""
     if held is None:
         return
-    found = held.by_uuid
+    jobs_by_uuid = held.by_uuid
     for job in truth.jobs.values():
-        now = found.get(job.uuid, ())
+        now = jobs_by_uuid.get(job.uuid, ())
         if len(now) == 1 and now[0].payload == job.payload and len(now[0].states) == 1:
             yield job.uuid
 
@@ -164,23 +166,23 @@ def _fixed(source: Source, damaged: Damaged, data: Path) -> Held | None:
 
 def _held(source: Source, data: Path) -> Held | None:
     """Return the contents loaded from a directory, or None if the server fails to start."""
-    with serving.serving(source.server, data) as life:
-        return None if isinstance(life, Refused) else life.held(source.view)
+    with serving.serving(source.server, data) as instance:
+        return None if isinstance(instance, Refused) else instance.held(source.view)
 
 
 def _lived(source: Source, data: Path) -> tuple[Held | None, list[str]]:
     """Load repaired data, add jobs and restart. Return the initial contents and violations."""
-    with serving.serving(source.server, data) as life:
-        if isinstance(life, Refused):
-            return None, [f"does not load: {life}"]
-        held = life.held(source.view)
-        added = life.add(source.view)
+    with serving.serving(source.server, data) as instance:
+        if isinstance(instance, Refused):
+            return None, [f"does not load: {instance}"]
+        held = instance.held(source.view)
+        added = instance.add(source.view)
     broken = [*_wrong_places(held), *_old_ids(held, added)]
-    with serving.serving(source.server, data) as life:
-        again = None if isinstance(life, Refused) else life.held(source.view)
-    if again is None or {**held.jobs, **again.jobs} != again.jobs:
+    with serving.serving(source.server, data) as instance:
+        reloaded = None if isinstance(instance, Refused) else instance.held(source.view)
+    if reloaded is None or {**held.jobs, **reloaded.jobs} != reloaded.jobs:
         broken.append("does not load a second time with all that it held")
-    elif any((queue, job_id) not in again.jobs for queue, job_id in added.items()):
+    elif any((queue, job_id) not in reloaded.jobs for queue, job_id in added.items()):
         broken.append("a job that was added after is gone")
     return held, broken
 
@@ -226,13 +228,13 @@ def _following(source: Source, damaged: Damaged) -> Iterator[str]:
         yield from _added_behind(source, source.files[name], last.get(name, 0), files[:number])
 
 
-def _added_behind(source: Source, whole: bytes, at: int, before: list[str]) -> Iterator[str]:
+def _added_behind(source: Source, data: bytes, at: int, before: list[str]) -> Iterator[str]:
     earlier = [source.files[name] for name in before]
-    starts = [unit.start for unit in units(whole) if unit.start >= at]
+    starts = [unit.start for unit in units(data) if unit.start >= at]
     if not starts:
         return
     for job in source.held.jobs.values():
-        first = whole.find(job.uuid.encode())
-        is_new = not any(job.uuid.encode() in one for one in earlier)
+        first = data.find(job.uuid.encode())
+        is_new = not any(job.uuid.encode() in content for content in earlier)
         if first > starts[0] and is_new:
             yield job.uuid

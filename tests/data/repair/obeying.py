@@ -35,12 +35,12 @@ async def _obey(socket: str, *orders: Iterable[Order]) -> None:
     clients = [_Clients(socket, db) for db, _orders in zip(DATABASES, orders, strict=False)]
     try:
         for row in itertools.zip_longest(*orders):
-            for one, order in zip(clients, row, strict=True):
+            for client, order in zip(clients, row, strict=True):
                 if order is not None:
-                    await one.obey(order)
+                    await client.obey(order)
     finally:
-        for one in clients:
-            await one.close()
+        for client in clients:
+            await client.close()
 
 
 def connect(socket: str, db: int = 0) -> "Redis":
@@ -98,8 +98,8 @@ class _Clients:
             await job.moveToFailed(ValueError("no such address"), TOKEN)
 
     async def close(self) -> None:
-        for one in (*self._workers.values(), *self._queues.values(), self._flows):
-            await one.close()
+        for resource in (*self._workers.values(), *self._queues.values(), self._flows):
+            await resource.close()
         for client in (self._client, self._cache):
             await client.aclose()
 

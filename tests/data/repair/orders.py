@@ -28,39 +28,39 @@ HOUR = 3_600_000
 
 def phase(seed: int, number: int) -> Iterator[Order]:
     """Yield the operations for one phase between AOF rewrites."""
-    dice = random.Random(f"{seed}:{number}")  # noqa: S311  nothing secret
+    rng = random.Random(f"{seed}:{number}")  # noqa: S311  nothing secret
     taken: list[str] = []
     for _ in range(ADDS):
-        queue = dice.choice(QUEUES)
-        yield _add(dice, queue)
-        if dice.random() < 0.2:
-            yield ("cache", f"page:{dice.randrange(9)}", "c" * dice.randrange(200))
-        if dice.random() < 0.6:
+        queue = rng.choice(QUEUES)
+        yield _add(rng, queue)
+        if rng.random() < 0.2:
+            yield ("cache", f"page:{rng.randrange(9)}", "c" * rng.randrange(200))
+        if rng.random() < 0.6:
             yield ("take", queue)
             taken.append(queue)
-        while taken and dice.random() < 0.6:
-            done = taken.pop(dice.randrange(len(taken)))
-            yield (dice.choice(("complete", "complete", "complete", "fail")), done)
-        if dice.random() < 0.05:
+        while taken and rng.random() < 0.6:
+            done = taken.pop(rng.randrange(len(taken)))
+            yield (rng.choice(("complete", "complete", "complete", "fail")), done)
+        if rng.random() < 0.05:
             yield ("pause", queue)
             yield ("resume", queue)
     for queue in QUEUES:
         yield ("take", queue)
 
 
-def _add(dice: random.Random, queue: str) -> Order:
-    uuid, text = _uuid(dice), _text(dice)
-    if dice.random() < 0.1:
-        return ("flow", queue, uuid, text, _uuid(dice), _uuid(dice))
-    return ("add", queue, uuid, text, dice.choice(KINDS))
+def _add(rng: random.Random, queue: str) -> Order:
+    uuid, text = _uuid(rng), _text(rng)
+    if rng.random() < 0.1:
+        return ("flow", queue, uuid, text, _uuid(rng), _uuid(rng))
+    return ("add", queue, uuid, text, rng.choice(KINDS))
 
 
-def _uuid(dice: random.Random) -> str:
-    return str(UUID(int=dice.getrandbits(128), version=4))
+def _uuid(rng: random.Random) -> str:
+    return str(UUID(int=rng.getrandbits(128), version=4))
 
 
-def _text(dice: random.Random) -> str:
+def _text(rng: random.Random) -> str:
     """Return a payload; some are long, and some look like the file's own syntax."""
-    if dice.random() < 0.05:
+    if rng.random() < 0.05:
         return "*1\r\n$5\r\nMULTI\r\n*1\r\n$4\r\nEXEC\r\n"
-    return dice.randbytes(dice.choice((4, 20, 60, 700))).hex()
+    return rng.randbytes(rng.choice((4, 20, 60, 700))).hex()

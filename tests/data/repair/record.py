@@ -28,12 +28,12 @@ CASES = 6
 
 def main() -> int:
     """Run the missing cases and update the tables. Return 1 if any violates a rule."""
-    asked = _arguments()
+    args = _arguments()
     known = table.decode(LINES.read_bytes()) if LINES.exists() else []
     broken = 0
     for row in matrix.ROWS:
-        if asked.server in {None, str(row)} and not row.missing():
-            for line in _taken(row, asked, known):
+        if args.server in {None, str(row)} and not row.missing():
+            for line in _taken(row, args, known):
                 broken += line.broken
                 with LINES.open("ab") as file:
                     file.write(table.encode(line))
@@ -53,17 +53,21 @@ def _arguments() -> argparse.Namespace:
 
 def _taken(row: Row, asked: argparse.Namespace, known: Sequence[Line]) -> Iterator[Line]:
     server = str(binaries.inspect(row.server))
-    there = {one.kind for one in known if (one.server, one.seed) == (server, asked.seed)}
+    there = {
+        recorded.kind
+        for recorded in known
+        if (recorded.server, recorded.seed) == (server, asked.seed)
+    }
     kinds = [asked.kind] if asked.kind else damage.KINDS
-    missing = [one for one in kinds if asked.fresh or one not in there]
+    missing = [kind for kind in kinds if asked.is_fresh or kind not in there]
     if not missing:
         return
-    some = running.sources(row.server, asked.seed)
+    sources = running.sources(row.server, asked.seed)
     numbers = range(asked.cases)
     judged = [case for kind in missing for case in running.cases(asked.seed, numbers, [kind])]
-    told = _told(row, running.outcomes(some, judged))
+    results = _told(row, running.outcomes(sources, judged))
     day = datetime.now(UTC).date().isoformat()
-    for _kind, outcomes in itertools.groupby(told, lambda one: one.case.kind):
+    for _kind, outcomes in itertools.groupby(results, lambda outcome: outcome.case.kind):
         yield from (structs.replace(line, day=day) for line in table.lines(server, outcomes))
 
 
@@ -76,9 +80,9 @@ def _told(row: Row, outcomes: Iterator[Outcome]) -> Iterator[Outcome]:
 
 
 def _draw() -> None:
-    told = table.decode(LINES.read_bytes())
-    sys.stdout.write("".join(f"{row}\n" for row in table.by_kind(told)))
-    page.PAGE.write_text(page.between(page.PAGE.read_text(), "repair", table.for_page(told)))
+    results = table.decode(LINES.read_bytes())
+    sys.stdout.write("".join(f"{row}\n" for row in table.by_kind(results)))
+    page.PAGE.write_text(page.between(page.PAGE.read_text(), "repair", table.for_page(results)))
 
 
 if __name__ == "__main__":

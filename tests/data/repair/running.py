@@ -35,19 +35,19 @@ def sources(server: str, seed: int, only: Collection[str] = ALL) -> Sources:
     shapes = {shape.name: shape for shape in SHAPES}
     if tiers.lacks("node"):
         shapes["node-2"] = shapes["node-2"].of("python")
-    found: dict[str, Source] = {}
+    by_shape: dict[str, Source] = {}
     with tempfile.TemporaryDirectory(prefix="rep-", dir="/tmp") as folder:
         for name in only:
             if name in source.RECORDED:
-                found[name] = source.play(server, name, Path(folder) / name)
+                by_shape[name] = source.play(server, name, Path(folder) / name)
             elif name == "redis-6":
-                whole = found.get("rdb-1") or source.write(
+                intact = by_shape.get("rdb-1") or source.write(
                     server, shapes["rdb-1"], seed, Path(folder) / name
                 )
-                found[name] = source.of_redis_6(whole)
+                by_shape[name] = source.of_redis_6(intact)
             else:
-                found[name] = source.write(server, shapes[name], seed, Path(folder) / name)
-    return found
+                by_shape[name] = source.write(server, shapes[name], seed, Path(folder) / name)
+    return by_shape
 
 
 def cases(seed: int, numbers: range, kinds: Sequence[str] = damage.KINDS) -> list[Case]:
@@ -60,24 +60,24 @@ def again(case: Case, server: str) -> str:
     return f"python -m tests.data.repair.case {case} --server {server}"
 
 
-def outcome(case: Case, some: Sources) -> Outcome:
+def outcome(case: Case, by_shape: Sources) -> Outcome:
     """Evaluate a case in a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="rep-", dir="/tmp") as folder:
-        return judge(case, some[case.shape], Path(folder), mend)
+        return judge(case, by_shape[case.shape], Path(folder), mend)
 
 
-def outcomes(some: Sources, judged: Sequence[Case]) -> Iterator[Outcome]:
+def outcomes(by_shape: Sources, judged: Sequence[Case]) -> Iterator[Outcome]:
     """Evaluate cases in a process pool."""
     spawn = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(AT_ONCE, spawn, initializer=_take, initargs=(some,)) as pool:
+    with ProcessPoolExecutor(AT_ONCE, spawn, initializer=_take, initargs=(by_shape,)) as pool:
         yield from pool.map(_outcome, judged)
 
 
 _TAKEN: dict[str, Source] = {}
 
 
-def _take(some: Sources) -> None:
-    _TAKEN.update(some)
+def _take(by_shape: Sources) -> None:
+    _TAKEN.update(by_shape)
 
 
 def _outcome(case: Case) -> Outcome:

@@ -113,10 +113,10 @@ class Held:
     @property
     def by_uuid(self) -> Mapping[str, Sequence[Job]]:
         """Jobs by the UUID in their data."""
-        found: dict[str, list[Job]] = {}
+        jobs: dict[str, list[Job]] = {}
         for job in self.jobs.values():
-            found.setdefault(job.uuid, []).append(job)
-        return found
+            jobs.setdefault(job.uuid, []).append(job)
+        return jobs
 
     def highest(self, queue: str) -> int:
         """Highest id that BullMQ's counter gave."""
@@ -135,13 +135,17 @@ class Serving:
         """Read all jobs."""
         if not view.has_queues:
             return _elements(self.link.eval(READ_ALL, 0))
-        found = []
+        per_database = []
         for db in view.databases:
             with _client(self.socket, db) as link:
-                told: Any = link.eval(READ, 0, *QUEUES)
-            found.append(_held(told, db))
-        jobs = {place: job for one in found for place, job in one.jobs.items()}
-        return Held(jobs, tuple(ghost for one in found for ghost in one.ghosts), self._strays())
+                reply: Any = link.eval(READ, 0, *QUEUES)
+            per_database.append(_held(reply, db))
+        jobs = {key: job for contents in per_database for key, job in contents.jobs.items()}
+        return Held(
+            jobs,
+            tuple(ghost for contents in per_database for ghost in contents.ghosts),
+            self._strays(),
+        )
 
     def add(self, view: View = JOBS) -> Mapping[str, str]:
         """Add a job to each queue with BullMQ, and return the IDs by queue."""
@@ -184,7 +188,7 @@ class Refused:
 @functools.cache
 def is_before_7(server: str) -> bool:
     """Return whether a server has one append-only file, without annotations."""
-    return binaries.inspect(server).too_old
+    return binaries.inspect(server).is_too_old
 
 
 @contextlib.contextmanager
@@ -202,12 +206,14 @@ def serving(server: str, data: Path, *settings: str) -> Iterator[Serving | Refus
             subprocess.Popen([*command, *options, *settings], stdout=log, stderr=log) as process,
         ):
             try:
-                life = Serving(socket)
-                wait_until(lambda: _loaded(life) or process.poll() is not None, "PONG", seconds=60)
+                instance = Serving(socket)
+                wait_until(
+                    lambda: _loaded(instance) or process.poll() is not None, "PONG", seconds=60
+                )
                 status = process.poll()
-                yield life if status is None else Refused(status, _last(Path(home) / "log"))
+                yield instance if status is None else Refused(status, _last(Path(home) / "log"))
             finally:
-                life.link.close()
+                instance.link.close()
                 process.kill()
 
 
@@ -215,29 +221,29 @@ def _last(log: Path) -> str:
     return log.read_text(errors="replace").strip().rpartition("\n")[2]
 
 
-def _loaded(life: Serving) -> bool:
+def _loaded(instance: Serving) -> bool:
     with contextlib.suppress(redis.ConnectionError):  # also BusyLoadingError
-        return bool(life.link.ping())
+        return bool(instance.link.ping())
     return False
 
 
-def _elements(told: Any) -> Held:
+def _elements(reply: Any) -> Held:
     """Treat each element of each key as a job, for data that is not from BullMQ."""
     jobs = {}
-    for key, elements in told:
+    for key, elements in reply:
         seen = Counter[bytes]()
-        for one in elements:
-            seen[one] += 1
-            uuid = f"{_text(key)} {_text(one)} {seen[one]}"
+        for element in elements:
+            seen[element] += 1
+            uuid = f"{_text(key)} {_text(element)} {seen[element]}"
             jobs[_text(key), uuid] = Job(uuid, "", ("wait",))
     return Held(jobs, (), 0)
 
 
-def _held(told: Sequence[Any], db: int) -> Held:
+def _held(reply: Sequence[Any], db: int) -> Held:
     """Parse a database's jobs, prefixing queues and digests with a nonzero database number."""
     jobs, ghosts = {}, []
     of = f"{db}:" if db else ""
-    for name, ids, hashes, _counter in told:
+    for name, ids, hashes, _counter in reply:
         queue = of + name.decode()
         states: dict[bytes, list[str]] = {}
         for job_id, state in ids:

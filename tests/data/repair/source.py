@@ -80,7 +80,7 @@ class Source:
     @property
     def increments(self) -> list[str]:
         """The names of the incremental files, in manifest order."""
-        return [os.fsdecode(one.name) for one in self.manifest.increments]
+        return [os.fsdecode(entry.name) for entry in self.manifest.increments]
 
     @property
     def base(self) -> str:
@@ -96,16 +96,16 @@ def write(server: str, shape: Shape, seed: int, folder: Path) -> Source:
     earlier: Mapping[str, bytes] = {}
     during: Mapping[str, bytes] = {}
     settings = ("--aof-use-rdb-preamble", shape.preamble, "--auto-aof-rewrite-percentage", "0")
-    with serving.serving(server, data, *settings) as life:
-        assert isinstance(life, Serving), life
+    with serving.serving(server, data, *settings) as instance:
+        assert isinstance(instance, Serving), instance
         for number, ends in enumerate((*shape.rewrites, None)):
-            _obey(shape, life.socket, seed, number)
+            _obey(shape, instance.socket, seed, number)
             if ends:
-                earlier = _files(life, data)
-                during = _rewritten(life, data)
+                earlier = _files(instance, data)
+                during = _rewritten(instance, data)
             elif ends is not None:
-                _break_rewrite(life)
-        files = _files(life, data)
+                _break_rewrite(instance)
+        files = _files(instance, data)
     held = _held(server, data, shape.view)
     earlier_held = _held_of(server, earlier, data, shape.view) if earlier else None
     shutil.rmtree(folder)
@@ -127,11 +127,11 @@ def play(server: str, name: str, folder: Path) -> Source:
     increment = "appendonly.aof.1.incr.aof"
     manifest = f"file {increment} seq 1 type i\n".encode()
     _write({increment: text[:middle], MANIFEST: manifest}, data)
-    with serving.serving(server, data) as life:
-        assert isinstance(life, Serving), life
-        earlier, earlier_held = _files(life, data), life.held(view)
-        during = _rewritten(life, data)
-        files = dict(_files(life, data))
+    with serving.serving(server, data) as instance:
+        assert isinstance(instance, Serving), instance
+        earlier, earlier_held = _files(instance, data), instance.held(view)
+        during = _rewritten(instance, data)
+        files = dict(_files(instance, data))
     (last,) = (file for file in files if file.endswith(".incr.aof"))
     files[last] = SELECT + text[middle:]
     held = _held_of(server, files, data, view)
@@ -143,18 +143,18 @@ SELECT = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n"
 _STAMPS = re.compile(rb"(?<=\r\n)#TS:[0-9]+\r\n|\A#TS:[0-9]+\r\n")
 
 
-def of_redis_6(whole: Source) -> Source:
+def of_redis_6(intact: Source) -> Source:
     """Return the layout after an upgrade from Redis 6, with commands following the RDB."""
-    text = _STAMPS.sub(b"", whole.files[whole.increments[0]])
-    selects = (one.start for one in units(text) if text.startswith(SELECT[:18], one.start))
-    middle = next(at for at in selects if at > len(text) // 2)
+    text = _STAMPS.sub(b"", intact.files[intact.increments[0]])
+    selects = (unit.start for unit in units(text) if text.startswith(SELECT[:18], unit.start))
+    middle = next(offset for offset in selects if offset > len(text) // 2)
     base, increment = SINGLE_FILE, f"{SINGLE_FILE}.1.incr.aof"
     files = {
-        base: whole.files[whole.base] + text[:middle],
+        base: intact.files[intact.base] + text[:middle],
         increment: text[middle:],
         MANIFEST: f"file {base} seq 1 type b\nfile {increment} seq 1 type i\n".encode(),
     }
-    return Source("redis-6", whole.server, files, whole.held)
+    return Source("redis-6", intact.server, files, intact.held)
 
 
 def _write(files: Mapping[str, bytes], data: Path) -> None:
@@ -169,17 +169,17 @@ def _held_of(server: str, files: Mapping[str, bytes], data: Path, view: View) ->
     return _held(server, data, view)
 
 
-def _files(life: Serving, data: Path) -> Mapping[str, bytes]:
+def _files(instance: Serving, data: Path) -> Mapping[str, bytes]:
     """Wait for pending writes and read all AOF files."""
-    wait_until(lambda: not _pending(life), "what was written")
+    wait_until(lambda: not _pending(instance), "what was written")
     parts = (data / FOLDER).iterdir()
     return {path.name: path.read_bytes() for path in parts if "temp-" not in path.name}
 
 
 def _held(server: str, data: Path, view: View) -> Held:
-    with serving.serving(server, data) as life:
-        assert isinstance(life, Serving), life
-        return life.held(view)
+    with serving.serving(server, data) as instance:
+        assert isinstance(instance, Serving), instance
+        return instance.held(view)
 
 
 def _obey(shape: Shape, socket: str, seed: int, number: int) -> None:
@@ -194,31 +194,31 @@ def _obey(shape: Shape, socket: str, seed: int, number: int) -> None:
     subprocess.run(command, input=json.dumps(given).encode(), check=True, capture_output=True)
 
 
-def _rewritten(life: Serving, data: Path) -> Mapping[str, bytes]:
+def _rewritten(instance: Serving, data: Path) -> Mapping[str, bytes]:
     """Rewrite the file, and return the files as they were meanwhile."""
-    life.link.config_set("rdb-key-save-delay", 1_000)  # about a second in all
-    life.link.bgrewriteaof()
-    during = _files(life, data)
-    life.link.config_set("rdb-key-save-delay", 0)
-    wait_until(lambda: not _rewriting(life), "the rewrite's end")
+    instance.link.config_set("rdb-key-save-delay", 1_000)  # about a second in all
+    instance.link.bgrewriteaof()
+    during = _files(instance, data)
+    instance.link.config_set("rdb-key-save-delay", 0)
+    wait_until(lambda: not _rewriting(instance), "the rewrite's end")
     return during
 
 
-def _break_rewrite(life: Serving) -> None:
+def _break_rewrite(instance: Serving) -> None:
     """Begin to rewrite the file, and kill the child that does it, as the kernel may."""
-    life.link.config_set("rdb-key-save-delay", 10_000_000)
-    life.link.bgrewriteaof()
-    server = int(life.link.info("server")["process_id"])
+    instance.link.config_set("rdb-key-save-delay", 10_000_000)
+    instance.link.bgrewriteaof()
+    server = int(instance.link.info("server")["process_id"])
     (child,) = child_pids(server)
     os.kill(child, signal.SIGKILL)
-    wait_until(lambda: not _rewriting(life), "the rewrite's end")
-    life.link.config_set("rdb-key-save-delay", 0)
+    wait_until(lambda: not _rewriting(instance), "the rewrite's end")
+    instance.link.config_set("rdb-key-save-delay", 0)
 
 
-def _rewriting(life: Serving) -> bool:
-    told = life.link.info("persistence")
-    return bool(told["aof_rewrite_in_progress"] or told["aof_rewrite_scheduled"])
+def _rewriting(instance: Serving) -> bool:
+    info = instance.link.info("persistence")
+    return bool(info["aof_rewrite_in_progress"] or info["aof_rewrite_scheduled"])
 
 
-def _pending(life: Serving) -> int:
-    return int(life.link.info("persistence")["aof_buffer_length"])
+def _pending(instance: Serving) -> int:
+    return int(instance.link.info("persistence")["aof_buffer_length"])

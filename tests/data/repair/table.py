@@ -51,8 +51,8 @@ def encode(line: Line) -> bytes:
 
 def decode(text: bytes) -> list[Line]:
     """Parse JSON lines, keeping the last entry for each server, kind and seed."""
-    found = (msgspec.json.decode(one, type=Line) for one in text.splitlines())
-    return list({(one.server, one.kind, one.seed): one for one in found}.values())
+    records = (msgspec.json.decode(line, type=Line) for line in text.splitlines())
+    return list({(line.server, line.kind, line.seed): line for line in records}.values())
 
 
 def lines(server: str, outcomes: Iterable[Outcome]) -> list[Line]:
@@ -60,29 +60,31 @@ def lines(server: str, outcomes: Iterable[Outcome]) -> list[Line]:
     by_kind: dict[str, list[Outcome]] = {}
     for outcome in outcomes:
         by_kind.setdefault(outcome.case.kind, []).append(outcome)
-    return [_line(server, some) for some in by_kind.values()]
+    return [_line(server, group) for group in by_kind.values()]
 
 
-def _line(server: str, some: Sequence[Outcome]) -> Line:
-    first = some[0].case
+def _line(server: str, outcomes: Sequence[Outcome]) -> Line:
+    first = outcomes[0].case
     return Line(
         server,
         first.kind,
         first.seed,
-        cases=len(some),
-        acknowledged=sum(one.acknowledged for one in some),
-        fix=sum(len(one.by_fix) for one in some),
-        repair=sum(len(one.by_repair) for one in some),
-        due=sum(one.more_is_due and not one.limits for one in some),
-        more=sum(len(one.by_repair) > len(one.by_fix) for one in some),
-        fewer=sum(len(one.by_repair) < len(one.by_fix) for one in some),
-        two_states=sum(any("two states" in rule for rule in one.broken) for one in some),
-        broken=sum(bool(one.broken) for one in some),
-        limits=sum(bool(one.limits) for one in some),
-        harm_bare=sum(one.harm["bare"] for one in some),
-        harm_fix=sum(one.harm["fix"] for one in some),
-        harm_repair=sum(one.harm["repair"] for one in some),
-        worse=sum(one.harm["repair"] > min(one.harm.values()) for one in some),
+        cases=len(outcomes),
+        acknowledged=sum(outcome.acknowledged for outcome in outcomes),
+        fix=sum(len(outcome.by_fix) for outcome in outcomes),
+        repair=sum(len(outcome.by_repair) for outcome in outcomes),
+        due=sum(outcome.more_is_due and not outcome.limits for outcome in outcomes),
+        more=sum(len(outcome.by_repair) > len(outcome.by_fix) for outcome in outcomes),
+        fewer=sum(len(outcome.by_repair) < len(outcome.by_fix) for outcome in outcomes),
+        two_states=sum(
+            any("two states" in rule for rule in outcome.broken) for outcome in outcomes
+        ),
+        broken=sum(bool(outcome.broken) for outcome in outcomes),
+        limits=sum(bool(outcome.limits) for outcome in outcomes),
+        harm_bare=sum(outcome.harm["bare"] for outcome in outcomes),
+        harm_fix=sum(outcome.harm["fix"] for outcome in outcomes),
+        harm_repair=sum(outcome.harm["repair"] for outcome in outcomes),
+        worse=sum(outcome.harm["repair"] > min(outcome.harm.values()) for outcome in outcomes),
     )
 
 
@@ -95,9 +97,9 @@ PAGE_COLUMNS = 8
 """How many of them the page shows; `make repair-record` prints all."""
 
 
-def summary(told: Sequence[Line]) -> str:
+def summary(results: Sequence[Line]) -> str:
     """Return a one-line summary of all cases."""
-    cases, jobs, fix, repair, *counts = _cells(told)
+    cases, jobs, fix, repair, *counts = _cells(results)
     bare, by_fix, by_repair, worse, more, due, two_states, limits = counts
     return (
         f"{cases} cases, {jobs} jobs: --fix keeps {fix}, repair {repair}; harmed are {bare} by a "
@@ -106,54 +108,58 @@ def summary(told: Sequence[Line]) -> str:
     )
 
 
-def taken(told: Sequence[Line]) -> str:
+def taken(results: Sequence[Line]) -> str:
     """Describe the number and dates of the recorded cases, and how to rerun them."""
     servers: dict[int, set[str]] = {}
-    for one in told:
-        servers.setdefault(one.cases, set()).add(one.server)
+    for line in results:
+        servers.setdefault(line.cases, set()).add(line.server)
     sizes = (
-        f"{cases} cases of each kind on {' and '.join(sorted(some))} "
+        f"{cases} cases of each kind on {' and '.join(sorted(server_names))} "
         f'(`make repair-record ARGS="--cases {cases}"`)'
-        for cases, some in sorted(servers.items(), reverse=True)
+        for cases, server_names in sorted(servers.items(), reverse=True)
     )
-    seeds, days = ({getattr(one, name) for one in told} for name in ("seed", "day"))
+    seeds, days = ({getattr(line, name) for line in results} for name in ("seed", "day"))
     return (
-        f"{', '.join(sizes)}: {sum(one.cases for one in told):,} in all, drawn from seed "
+        f"{', '.join(sizes)}: {sum(line.cases for line in results):,} in all, drawn from seed "
         f"{' and '.join(map(str, sorted(seeds)))}, judged {' and '.join(sorted(days))}."
     )
 
 
-def by_kind(told: Sequence[Line]) -> list[str]:
+def by_kind(results: Sequence[Line]) -> list[str]:
     """Return a row for each kind of damage, summed over all servers."""
-    return tables.table(("damage", *COLUMNS), _groups(told, lambda one: one.kind))
+    return tables.table(("damage", *COLUMNS), _groups(results, lambda line: line.kind))
 
 
-def for_page(told: Sequence[Line]) -> list[str]:
+def for_page(results: Sequence[Line]) -> list[str]:
     """Return the summary in the drill record: a row for each server, and the total."""
-    rows = [("server", *COLUMNS), *_groups(told, lambda one: one.server), ("all", *_cells(told))]
+    rows = [
+        ("server", *COLUMNS),
+        *_groups(results, lambda line: line.server),
+        ("all", *_cells(results)),
+    ]
     head, *body = (row[: 1 + PAGE_COLUMNS] for row in rows)
-    return [taken(told), "", *tables.table(head, body)]
+    return [taken(results), "", *tables.table(head, body)]
 
 
-def _groups(told: Iterable[Line], name: Callable[[Line], str]) -> Iterator[Sequence[str]]:
+def _groups(results: Iterable[Line], name: Callable[[Line], str]) -> Iterator[Sequence[str]]:
     groups: dict[str, list[Line]] = {}
-    for one in told:
-        groups.setdefault(name(one), []).append(one)
-    for key, some in groups.items():
-        yield (key, *_cells(some))
+    for line in results:
+        groups.setdefault(name(line), []).append(line)
+    for key, group in groups.items():
+        yield (key, *_cells(group))
 
 
-def _cells(some: Sequence[Line]) -> Sequence[str]:
-    jobs = sum(one.acknowledged for one in some)
-    shown = (
+def _cells(group: Sequence[Line]) -> Sequence[str]:
+    jobs = sum(line.acknowledged for line in group)
+    fields = (
         "harm_bare", "harm_fix", "harm_repair", "worse", "more", "due", "two_states", "limits",
     )  # fmt: skip
-    counts = (sum(getattr(one, name) for one in some) for name in shown)
+    counts = (sum(getattr(line, name) for line in group) for name in fields)
     return (
-        f"{sum(one.cases for one in some):,}",
+        f"{sum(line.cases for line in group):,}",
         f"{jobs:,}",
-        _share(sum(one.fix for one in some), jobs),
-        _share(sum(one.repair for one in some), jobs),
+        _share(sum(line.fix for line in group), jobs),
+        _share(sum(line.repair for line in group), jobs),
         *(f"{count:,}" for count in counts),
     )
 

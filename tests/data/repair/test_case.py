@@ -15,13 +15,13 @@ ROW = matrix.ROWS[0]
 @pytest.mark.tier(ROW.tier)
 def test_case_reports_what_each_tool_keeps_and_leaves_its_folders(tmp_path):
     command = [sys.executable, "-m", "tests.data.repair.case", "20:garbage:1", "--server", str(ROW)]
-    shown = subprocess.run(
+    result = subprocess.run(
         command, cwd=tiers.ROOT, env={**os.environ, "TMPDIR": str(tmp_path)},
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert shown.returncode == 0, shown.stdout + shown.stderr
-    told = dict(line.split(maxsplit=1) for line in shown.stdout.splitlines())
-    assert int(told["repair"].split()[1]) > int(told["--fix"].split()[1])
+    assert result.returncode == 0, result.stdout + result.stderr
+    fields = dict(line.split(maxsplit=1) for line in result.stdout.splitlines())
+    assert int(fields["repair"].split()[1]) > int(fields["--fix"].split()[1])
     (folder,) = tmp_path.glob("repair-case-*")
     names = {path.name for path in folder.iterdir()}
     assert {"whole", "damaged", "fixed", "repaired"} <= names

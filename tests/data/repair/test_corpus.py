@@ -25,13 +25,13 @@ RARE = (
 
 def cases_of(row):
     """Return the cases that fall to a server of the matrix."""
-    place = matrix.ROWS.index(row)
-    rare = [Case(SEED, *named) for named in RARE] if place == 0 else []
+    row_index = matrix.ROWS.index(row)
+    rare = [Case(SEED, *named) for named in RARE] if row_index == 0 else []
     return rare + [
         case
         for kind_place, kind in enumerate(damage.KINDS)
         for case in running.cases(SEED, ONCE if kind in damage.SPECIAL else NUMBERS, [kind])
-        if (kind_place + case.number) % len(matrix.ROWS) == place
+        if (kind_place + case.number) % len(matrix.ROWS) == row_index
     ]
 
 
@@ -47,15 +47,17 @@ def cases_of(row):
         for row in matrix.ROWS
     ],
 )  # fmt: skip
-def test_repair_keeps_all_that_fix_keeps_and_what_follows_the_damage(row, tell):
+def test_repair_keeps_all_that_fix_keeps_and_what_follows_the_damage(row, report_metrics):
     cases = cases_of(row)
     sources = running.sources(row.server, SEED, {case.shape for case in cases})
     outcomes = [running.outcome(case, sources) for case in cases]
     broken = [
-        f"{running.again(each.case, str(row))}: {rule}" for each in outcomes for rule in each.broken
+        f"{running.again(outcome.case, str(row))}: {rule}"
+        for outcome in outcomes
+        for rule in outcome.broken
     ]
     lines = table.lines(str(row), outcomes)
-    tell([table.summary(lines)])
+    report_metrics([table.summary(lines)])
     assert not broken, "\n".join(broken)
     assert {line.kind for line in lines} >= {*damage.KINDS} - damage.SPECIAL.keys()
     assert all(line.more >= line.due for line in lines)
@@ -73,6 +75,6 @@ def test_repair_keeps_its_rules_on_the_other_releases(row):
     cases = running.cases(SEED, ONCE, BY_RELEASE)
     sources = running.sources(row.server, SEED, {case.shape for case in cases})
     outcomes = [running.outcome(case, sources) for case in cases]
-    assert [(str(each.case), each.refused, each.broken) for each in outcomes] == [
+    assert [(str(outcome.case), outcome.refused, outcome.broken) for outcome in outcomes] == [
         (str(case), "", ()) for case in cases
     ]

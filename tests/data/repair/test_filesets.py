@@ -26,17 +26,17 @@ def stored(name: str, **known: Any) -> StoredFile:
 
 
 def find(text: bytes | None, *present: str | StoredFile) -> FileSet:
-    files = [one if isinstance(one, StoredFile) else stored(one) for one in present]
+    files = [file if isinstance(file, StoredFile) else stored(file) for file in present]
     return filesets.find(text, files)[0]
 
 
 def loaded(found: FileSet) -> list[str]:
-    return [one.name.decode() for one in found.loaded]
+    return [file.name.decode() for file in found.loaded]
 
 
 def test_trusts_manifest_that_matches_its_files():
-    found = find(MANIFEST, *ALL, stored("appendonly.aof.9.incr.aof", size=0))
-    assert (loaded(found), found.problem) == (list(ALL), "")
+    file_set = find(MANIFEST, *ALL, stored("appendonly.aof.9.incr.aof", size=0))
+    assert (loaded(file_set), file_set.problem) == (list(ALL), "")
 
 
 @pytest.mark.parametrize(
@@ -49,37 +49,37 @@ def test_trusts_manifest_that_matches_its_files():
     ],
 )  # fmt: skip
 def test_rebuilds_lost_or_damaged_manifest_from_file_names(text):
-    found = find(text, *ALL, FIRST, FIRST_BASE)
-    assert loaded(found) == list(ALL)
-    assert found.problem
+    file_set = find(text, *ALL, FIRST, FIRST_BASE)
+    assert loaded(file_set) == list(ALL)
+    assert file_set.problem
 
 
 def test_distrusts_manifest_that_drops_a_needed_increment():
     text = MANIFEST.replace(b"seq 2 type i", b"seq 2 type h")
     after = stored(SECOND, first=BEGAN + 1, last=BEGAN + 9)
-    found = find(text, stored(BASE, first=BEGAN, last=BEGAN), after, THIRD)
-    assert loaded(found) == list(ALL)
+    file_set = find(text, stored(BASE, first=BEGAN, last=BEGAN), after, THIRD)
+    assert loaded(file_set) == list(ALL)
 
 
 def test_files_win_over_a_manifest_from_after_the_rewrite():
-    found = find(MANIFEST, FIRST_BASE, FIRST)
-    assert loaded(found) == [FIRST_BASE, FIRST]
-    assert f"missing: {SECOND}, {THIRD}" in found.problem
+    file_set = find(MANIFEST, FIRST_BASE, FIRST)
+    assert loaded(file_set) == [FIRST_BASE, FIRST]
+    assert f"missing: {SECOND}, {THIRD}" in file_set.problem
 
 
 def test_files_win_over_a_manifest_from_before_the_rewrite():
     old = MANIFEST.replace(b".2.", b".1.").replace(b"seq 2", b"seq 1")
     old = old[: old.rindex(b"file")]
     assert loaded(find(old, BASE, SECOND)) == [BASE, SECOND]
-    found = find(old, FIRST_BASE, FIRST, BASE, SECOND)
-    assert loaded(found) == [BASE, SECOND]
-    assert "it does not list appendonly.aof.2" in found.problem
+    file_set = find(old, FIRST_BASE, FIRST, BASE, SECOND)
+    assert loaded(file_set) == [BASE, SECOND]
+    assert "it does not list appendonly.aof.2" in file_set.problem
 
 
 def test_prefers_intact_base_to_damaged_base():
     damaged = StoredFile(BASE.encode(), is_whole=False)
-    found = find(MANIFEST, FIRST_BASE, FIRST, damaged, SECOND, THIRD)
-    assert loaded(found) == [FIRST_BASE, FIRST, SECOND, THIRD]
+    file_set = find(MANIFEST, FIRST_BASE, FIRST, damaged, SECOND, THIRD)
+    assert loaded(file_set) == [FIRST_BASE, FIRST, SECOND, THIRD]
     assert loaded(find(MANIFEST, damaged, SECOND, THIRD)) == list(ALL)
 
 
@@ -87,29 +87,29 @@ def test_keeps_increments_the_base_may_lack_despite_a_gap():
     times = {"first": BEGAN, "last": BEGAN}
     files = [stored(name, **times) for name in ALL]
     for text in (MANIFEST, None):
-        found = filesets.find(text, files)
-        assert loaded(found[0]) == list(ALL)
-        assert found[0].rank < found[-1].rank
+        file_set = filesets.find(text, files)
+        assert loaded(file_set[0]) == list(ALL)
+        assert file_set[0].rank < file_set[-1].rank
 
 
 def test_missing_base_is_lost():
-    found = find(MANIFEST, SECOND, THIRD)
-    assert (loaded(found), found.base_lost) == ([SECOND, THIRD], True)
+    file_set = find(MANIFEST, SECOND, THIRD)
+    assert (loaded(file_set), file_set.base_lost) == ([SECOND, THIRD], True)
 
 
 def test_missing_increment_is_a_gap():
-    found = find(MANIFEST, BASE, THIRD)
-    assert loaded(found) == [BASE, THIRD]
-    assert found.gap_before == frozenset({THIRD.encode()})
-    assert SECOND in found.problem
+    file_set = find(MANIFEST, BASE, THIRD)
+    assert loaded(file_set) == [BASE, THIRD]
+    assert file_set.gap_before == frozenset({THIRD.encode()})
+    assert SECOND in file_set.problem
 
 
 def test_legacy_aof_adopted_by_redis_7_is_the_first_base():
     text = (
         b"file appendonly.aof seq 1 type b\n" + MANIFEST.splitlines(keepends=True)[1]
     ).replace(b"2", b"1")  # fmt: skip
-    found = find(text, "appendonly.aof", FIRST)
-    assert (loaded(found), found.problem) == (["appendonly.aof", FIRST], "")
+    file_set = find(text, "appendonly.aof", FIRST)
+    assert (loaded(file_set), file_set.problem) == (["appendonly.aof", FIRST], "")
     assert loaded(find(None, "appendonly.aof", FIRST)) == ["appendonly.aof", FIRST]
 
 
@@ -118,19 +118,19 @@ def test_unrelated_folder_has_no_file_set():
 
 
 def test_renames_increments_from_the_first_changed_one():
-    found = find(MANIFEST, *ALL)
+    file_set = find(MANIFEST, *ALL)
     present = [name.encode() for name in (*ALL, "appendonly.aof.8.incr.aof")]
-    entries = filesets.renamed(found, {THIRD.encode()}, present)
+    entries = filesets.renamed(file_set, {THIRD.encode()}, present)
     names = [entry.name.decode() for entry in entries.values()]
     assert names == [BASE, SECOND, "appendonly.aof.9.incr.aof"]
-    entries = filesets.renamed(found, {SECOND.encode()}, present[:3])
+    entries = filesets.renamed(file_set, {SECOND.encode()}, present[:3])
     assert [entry.sequence for entry in entries.values()] == [2, 4, 5]
 
 
 def test_changed_base_is_named_by_its_format():
-    found = find(MANIFEST, *ALL)
+    file_set = find(MANIFEST, *ALL)
     for rdbs, name in (({BASE.encode()}, "4.base.rdb"), (set(), "4.base.aof")):
-        entries = filesets.renamed(found, {BASE.encode()}, [BASE.encode()], rdbs)
+        entries = filesets.renamed(file_set, {BASE.encode()}, [BASE.encode()], rdbs)
         assert entries[BASE.encode()].name.decode() == f"appendonly.aof.{name}"
 
 
@@ -154,8 +154,8 @@ def test_manifest_damage_never_loses_a_file(has_times, left):
         file(BASE, BEGAN, BEGAN + 0.1), file(SECOND, BEGAN, BEGAN + 0.5),
         file(THIRD, BEGAN + 0.5, BEGAN + 9), *(file(name, BEGAN - 9, BEGAN - 2) for name in left),
     ]  # fmt: skip
-    for at, byte in enumerate(MANIFEST):
-        before, behind = MANIFEST[:at], MANIFEST[at + 1 :]
+    for offset, byte in enumerate(MANIFEST):
+        before, behind = MANIFEST[:offset], MANIFEST[offset + 1 :]
         wrong = [bytes((byte ^ 1 << bit,)) for bit in range(4)] + [b"", b"\n", b"#"]
         for text in (before, *(before + new + behind for new in wrong)):
             assert loaded(find(text, *files)) == list(ALL), text

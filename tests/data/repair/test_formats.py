@@ -53,8 +53,8 @@ def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
     data = tmp_path / "data"
     base = base_with_a_large_value(data, row.server)
     content = base.read_bytes()
-    at = (content.index(b"~" * 99) // SECTOR + 2) * SECTOR
-    base.write_bytes(content[:at] + bytes(SECTOR) + content[at + SECTOR :])
+    offset = (content.index(b"~" * 99) // SECTOR + 2) * SECTOR
+    base.write_bytes(content[:offset] + bytes(SECTOR) + content[offset + SECTOR :])
     plan = damaged.repair(data, row.server).plan
     assert (plan.keys_after, plan.losses.names) == ({0: 80}, ("job:large",))
 
@@ -77,8 +77,8 @@ def test_keys_whose_database_is_lost_are_counted_until_the_user_specifies_it(tmp
     text = sturdis("repair", str(data), "--dry-run").stdout
     assert f"{readable} readable keys" in text
     assert f"cart ({readable})" in text
-    refused = sturdis("repair", str(data), "--yes")
-    assert (refused.returncode, "--assume-database 0 --yes" in refused.stderr) == (2, True)
+    result = sturdis("repair", str(data), "--yes")
+    assert (result.returncode, "--assume-database 0 --yes" in result.stderr) == (2, True)
 
     assert sturdis("repair", str(data), "--assume-database", "3", "--yes").returncode == 0
     with start_server(data, "--appendonly", "yes", server=EMBEDDED) as server:
@@ -91,9 +91,9 @@ def test_every_command_after_damage_is_kept(row, tmp_path):
     data = tmp_path / "data"
     with start_server(data, "--appendonly", "yes", server=row.server) as server:
         server.call("SET", "lost", "1")
-        for words in bases.NEWER_COMMANDS:
-            if server.call("COMMAND", "INFO", words[0])[0]:
-                server.call(*words)
+        for args in bases.NEWER_COMMANDS:
+            if server.call("COMMAND", "INFO", args[0])[0]:
+                server.call(*args)
         keys = server.call("DBSIZE")
     content = (data / INCREMENT).read_bytes()
     (data / INCREMENT).write_bytes(damaged.broken(content, content.index(b"$4\r\nlost")))
@@ -171,7 +171,7 @@ def test_a_flipped_bit_in_the_format_number_is_corrected(written, header, tmp_pa
         assert (error_code(refusal), "sturdis repair" in refusal.stderr) == ("data.corrupt", True)
     plan = damaged.repair(data, EMBEDDED).plan
     assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
-    assert [one.read_bytes() for one in (data / PARTS).glob("*.rdb")] == [base]
+    assert [path.read_bytes() for path in (data / PARTS).glob("*.rdb")] == [base]
 
 
 def newer(**options):
@@ -192,19 +192,19 @@ NEWER_AND_DAMAGED = newer()[:SECTOR] + bytes(SECTOR) + newer()[2 * SECTOR :]
 def test_repair_changes_nothing_that_a_newer_server_wrote(base, tmp_path):
     data = folder(tmp_path / "data", base)
     before = damaged.contents(tmp_path)
-    answer = sturdis("repair", "--yes", "--server", EMBEDDED, str(data))
-    assert error_code(answer) == "data.newer_server"
-    assert "proven" not in answer.stdout + answer.stderr
+    result = sturdis("repair", "--yes", "--server", EMBEDDED, str(data))
+    assert error_code(result) == "data.newer_server"
+    assert "proven" not in result.stdout + result.stderr
     assert damaged.contents(tmp_path) == before
 
 
 @pytest.mark.parametrize("name", NEWER)
 def test_doctor_and_up_report_data_of_a_newer_server(name, tmp_path):
     data = folder(tmp_path, NEWER[name])
-    found = observe_files.look_into(data)
-    assert not found.problems
+    inspection = observe_files.look_into(data)
+    assert not inspection.problems
     is_readable = name == "format"  # only its version number is new
-    assert any("written by a newer version" in note for note in found.notes) != is_readable
+    assert any("written by a newer version" in note for note in inspection.notes) != is_readable
     assert "written by a newer server" in aof_guard.newer_base_error(data).what
 
 

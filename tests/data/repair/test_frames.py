@@ -21,20 +21,20 @@ def part(text: bytes) -> tuple[regions.Regions, bytes]:
 @pytest.mark.slow
 def test_corrects_most_single_frame_bytes_and_none_wrongly():
     right = shown = 0
-    for at in range(len(TEXT)):
-        text = TEXT[:at] + bytes((TEXT[at] ^ 0x04,)) + TEXT[at + 1 :]
-        found, after = part(text)
-        if found.corrections:
-            assert after == TEXT, at
-            assert not found.gaps, at
+    for offset in range(len(TEXT)):
+        text = TEXT[:offset] + bytes((TEXT[offset] ^ 0x04,)) + TEXT[offset + 1 :]
+        result, after = part(text)
+        if result.corrections:
+            assert after == TEXT, offset
+            assert not result.gaps, offset
             right += 1
-        shown += bool(found.corrections or found.gaps)
+        shown += bool(result.corrections or result.gaps)
     assert right > 0.9 * shown > 200
 
 
 @pytest.mark.parametrize("size", [2, 40])
 def test_more_wrong_bytes_are_a_gap(size):
-    at = TEXT.index(b"$3\r\nkey")
-    found, after = part(TEXT[:at] + b"\xff" * size + TEXT[at + size :])
-    assert (found.corrections, len(found.gaps)) == ((), 1)
-    assert after[at : at + size] == b"\xff" * size
+    offset = TEXT.index(b"$3\r\nkey")
+    result, after = part(TEXT[:offset] + b"\xff" * size + TEXT[offset + size :])
+    assert (result.corrections, len(result.gaps)) == ((), 1)
+    assert after[offset : offset + size] == b"\xff" * size

@@ -18,9 +18,9 @@ EMBEDDED = matrix.ROWS[3].server
 
 def child(data: Path, kill_at: int, by: int = signal.SIGKILL) -> subprocess.CompletedProcess[str]:
     """Repair in a process that kills itself before its change number `kill_at`; 0: never."""
-    words = (str(data), str(kill_at), str(int(by)))
+    args = (str(data), str(kill_at), str(int(by)))
     program = f"{self_killing.__name__}:main"
-    return preloaded.run(words, seconds=PATIENCE, program=program)
+    return preloaded.run(args, seconds=PATIENCE, program=program)
 
 
 def copies(data: Path) -> list[Path]:
@@ -33,22 +33,22 @@ def test_killed_repair_is_atomic_and_resumable(tmp_path):
     hurt.parent.mkdir()
     damaged.damaged(hurt, EMBEDDED)
     old = damaged.contents(hurt)
-    whole = tmp_path / "whole/data"
-    shutil.copytree(hurt, whole)
-    count = int(child(whole, 0).stdout)
+    reference = tmp_path / "whole/data"
+    shutil.copytree(hurt, reference)
+    count = int(child(reference, 0).stdout)
     assert count > 15
     seen = set()
     for number in range(1, count + 1):
         data = tmp_path / f"{number}/data"
         shutil.copytree(hurt, data)
         assert child(data, number).returncode == -9, number
-        require_one_of(data, hurt, whole)
+        require_one_of(data, hurt, reference)
         ended = damaged.repair(data, EMBEDDED)
         seen.add((ended.done, ended.finished))
-        assert damaged.contents(whole).keys() == damaged.contents(data).keys(), number
-        require_one_of(data, whole, whole)
-        assert old in [damaged.contents(one) for one in copies(data)], number
-        assert not [one for one in copies(data) if one.suffix == ".partial"], number
+        assert damaged.contents(reference).keys() == damaged.contents(data).keys(), number
+        require_one_of(data, reference, reference)
+        assert old in [damaged.contents(path) for path in copies(data)], number
+        assert not [path for path in copies(data) if path.suffix == ".partial"], number
         shutil.rmtree(data.parent)
     assert seen == {(True, False), (False, True)}
 
@@ -56,7 +56,7 @@ def test_killed_repair_is_atomic_and_resumable(tmp_path):
 def require_one_of(data: Path, *sets: Path) -> None:
     """Make sure that a folder is led by one of two manifests, and has the files that it names."""
     manifest = (data / MANIFEST).read_bytes()
-    leading = next(one for one in sets if (one / MANIFEST).read_bytes() == manifest)
+    leading = next(path for path in sets if (path / MANIFEST).read_bytes() == manifest)
     for line in manifest.splitlines():
         name = f"appendonlydir/{line.split()[1].decode()}"
         assert (data / name).read_bytes() == (leading / name).read_bytes(), name

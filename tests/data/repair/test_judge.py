@@ -21,52 +21,52 @@ pytestmark = pytest.mark.tier(ROW.tier)
 
 
 @pytest.fixture(scope="module")
-def some():
+def source_folders():
     """Give folders that the oldest server wrote."""
     return running.sources(ROW.server, SEED, ("aof-1", "rdb-3"))
 
 
 @pytest.mark.slow
-def test_sample_has_all_job_states_in_several_queues_and_files(some):
-    whole = some["rdb-3"]
-    states = serving.states_of(whole.held)
+def test_sample_has_all_job_states_in_several_queues_and_files(source_folders):
+    original = source_folders["rdb-3"]
+    states = serving.states_of(original.held)
     assert set(states) == {*serving.LISTS, *serving.SETS} - {"paused"}
-    assert {queue for queue, _job_id in whole.held.jobs} == set(orders.QUEUES)
-    assert len(whole.increments) == 3
-    assert all(len(job.states) == 1 for job in whole.held.jobs.values())
-    assert not whole.held.ghosts
-    assert not whole.held.strays
+    assert {queue for queue, _job_id in original.held.jobs} == set(orders.QUEUES)
+    assert len(original.increments) == 3
+    assert all(len(job.states) == 1 for job in original.held.jobs.values())
+    assert not original.held.ghosts
+    assert not original.held.strays
 
 
-def test_unit_boundaries_match_the_scanner(some):
-    whole = some["aof-1"].files[some["aof-1"].increments[0]]
-    all_ = list(units(whole))
+def test_unit_boundaries_match_the_scanner(source_folders):
+    original = source_folders["aof-1"].files[source_folders["aof-1"].increments[0]]
+    all_ = list(units(original))
     assert all_[0].start == 0
-    assert all_[-1].end == len(whole)
-    for one in random.Random(SEED).sample(all_, 30):  # noqa: S311  nothing secret
-        assert scan([whole[: one.end]]).tail is Tail.NONE
-        assert scan([whole[: one.end - 1]]).safe_end == one.start
+    assert all_[-1].end == len(original)
+    for sample in random.Random(SEED).sample(all_, 30):  # noqa: S311  nothing secret
+        assert scan([original[: sample.end]]).tail is Tail.NONE
+        assert scan([original[: sample.end - 1]]).safe_end == sample.start
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", damage.KINDS)
-def test_case_is_seeded_by_its_name_and_damages_the_stated_file(some, kind):
+def test_case_is_seeded_by_its_name_and_damages_the_stated_file(source_folders, kind):
     shape = "rdb-3" if kind == "earlier-cut" else "aof-1"
-    whole = some[shape]
+    original = source_folders[shape]
     for number in range(20):
         draws = (random.Random(f"{kind}{number}") for _ in range(2))  # noqa: S311  not secret
-        one, again = (damage.damage(whole, kind, dice) for dice in draws)
-        assert one == again
-        if kind in damage.COPIES or (kind in damage.SPECIAL and not one.marks):
-            assert one.files != whole.files
+        first, second = (damage.damage(original, kind, rng) for rng in draws)
+        assert first == second
+        if kind in damage.COPIES or (kind in damage.SPECIAL and not first.marks):
+            assert first.files != original.files
             continue
         changed = {
-            name for name in whole.files if one.files.get(name, b"-") != whole.files[name]
+            name for name in original.files if first.files.get(name, b"-") != original.files[name]
         } - {MANIFEST}
-        assert changed <= {mark.file for mark in one.marks}
+        assert changed <= {mark.file for mark in first.marks}
         assert changed or kind.startswith(("manifest", "nul", "swapped"))
-        for mark in one.marks:
-            assert 0 <= mark.start <= mark.end <= len(whole.files[mark.file])
+        for mark in first.marks:
+            assert 0 <= mark.start <= mark.end <= len(original.files[mark.file])
 
 
 def nothing(_data, _server):
@@ -86,34 +86,36 @@ def fixing_alone(data, server):
         fixing.fix(server, path)
 
 
-def adding(*words: str):
+def adding(*args: str):
     """Give a repair that only appends one command to what --fix leaves."""
 
     def mend(data, server):
         fixing_alone(data, server)
         (path,) = (data / FOLDER).glob("*.incr.aof")
-        text = "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
+        text = "".join(f"${len(word)}\r\n{word}\r\n" for word in args)
         select = "*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n"
-        path.write_bytes(path.read_bytes() + f"{select}*{len(words)}\r\n{text}".encode())
+        path.write_bytes(path.read_bytes() + f"{select}*{len(args)}\r\n{text}".encode())
 
     return mend
 
 
-def broken(some, tmp_path, mend, kind="byte", number=1):
+def broken(folders, tmp_path, mend, kind="byte", number=1):
     case = Case(SEED, kind, number)
-    return judge(case, some[case.shape], tmp_path, mend)
+    return judge(case, folders[case.shape], tmp_path, mend)
 
 
-def test_detects_repair_that_keeps_less_than_fix(some, tmp_path):
+def test_detects_repair_that_keeps_less_than_fix(source_folders, tmp_path):
     for mend in (emptying, refusing):
-        outcome = broken(some, tmp_path, mend)
+        outcome = broken(source_folders, tmp_path, mend)
         assert len(outcome.by_fix) > len(outcome.by_repair) == 0
         assert outcome.broken[0].startswith("fewer: 0 jobs")
 
 
 @pytest.mark.slow
-def test_detects_repair_that_only_truncates(some, tmp_path):
-    outcomes = [broken(some, tmp_path, fixing_alone, number=number) for number in (1, 6, 11)]
+def test_detects_repair_that_only_truncates(source_folders, tmp_path):
+    outcomes = [
+        broken(source_folders, tmp_path, fixing_alone, number=number) for number in (1, 6, 11)
+    ]
     assert any(outcome.more_is_due for outcome in outcomes)
     for outcome in outcomes:
         assert outcome.by_fix == outcome.by_repair
@@ -121,19 +123,19 @@ def test_detects_repair_that_only_truncates(some, tmp_path):
         assert bool(more) == outcome.more_is_due
 
 
-def test_detects_unloadable_result(some, tmp_path):
-    outcome = broken(some, tmp_path, nothing, kind="base-lost")
+def test_detects_unloadable_result(source_folders, tmp_path):
+    outcome = broken(source_folders, tmp_path, nothing, kind="base-lost")
     assert any(rule.startswith("does not load: ") for rule in outcome.broken)
 
 
 @pytest.mark.slow
-def test_detects_double_state_dangling_id_and_stray_key(some, tmp_path):
-    whole = some["aof-1"]
+def test_detects_double_state_dangling_id_and_stray_key(source_folders, tmp_path):
+    original = source_folders["aof-1"]
     queue, job_id = next(
-        key for key, job in whole.held.jobs.items()
-        if job.states == ("completed",) and job.uuid.encode() in whole.files[whole.base]
+        key for key, job in original.held.jobs.items()
+        if job.states == ("completed",) and job.uuid.encode() in original.files[original.base]
     )  # fmt: skip
-    judged = functools.partial(broken, some, tmp_path, kind="bit")
+    judged = functools.partial(broken, source_folders, tmp_path, kind="bit")
     twice = judged(adding("LPUSH", f"bull:{queue}:wait", job_id))
     assert any(rule.startswith(f"two states: {queue}:{job_id}") for rule in twice.broken)
     ghost = judged(adding("LPUSH", f"bull:{queue}:wait", "none"))
@@ -142,29 +144,33 @@ def test_detects_double_state_dangling_id_and_stray_key(some, tmp_path):
     assert any(rule.startswith("strays: 1") for rule in stray.broken)
 
 
-def test_detects_id_reuse(some, tmp_path):
-    outcome = broken(some, tmp_path, adding("SET", "bull:mails:id", "3"), kind="bit")
+def test_detects_id_reuse(source_folders, tmp_path):
+    outcome = broken(source_folders, tmp_path, adding("SET", "bull:mails:id", "3"), kind="bit")
     assert any(rule.startswith("id: mails gave 4 again") for rule in outcome.broken)
 
 
 @pytest.mark.slow
-def test_undetectable_damage_is_counted_separately(some, tmp_path):
-    outcomes = [broken(some, tmp_path, nothing, "skipped", number) for number in range(1, 60, 5)]
-    limits = [one for one in outcomes if one.limits]
+def test_undetectable_damage_is_counted_separately(source_folders, tmp_path):
+    outcomes = [
+        broken(source_folders, tmp_path, nothing, "skipped", number) for number in range(1, 60, 5)
+    ]
+    limits = [outcome for outcome in outcomes if outcome.limits]
     assert limits
-    assert all(rule.startswith(("ghost", "id", *UNSEEN)) for one in limits for rule in one.limits)
-    assert any(rule.startswith("two states") for one in outcomes for rule in one.broken)
+    assert all(
+        rule.startswith(("ghost", "id", *UNSEEN)) for outcome in limits for rule in outcome.limits
+    )
+    assert any(rule.startswith("two states") for outcome in outcomes for rule in outcome.broken)
     (line,) = table.lines("redis 7.0.15", outcomes)
     assert line.limits == len(limits)
 
 
 @pytest.mark.slow
-def test_outcomes_are_added_up_by_kind(some, tmp_path):
-    outcomes = [broken(some, tmp_path, mend) for mend in (fixing_alone, emptying)]
+def test_outcomes_are_added_up_by_kind(source_folders, tmp_path):
+    outcomes = [broken(source_folders, tmp_path, mend) for mend in (fixing_alone, emptying)]
     (line,) = table.lines("redis 7.0.15", outcomes)
     assert (line.kind, line.cases, line.fewer) == ("byte", 2, 1)
-    assert line.fix == sum(len(one.by_fix) for one in outcomes)
-    assert line.acknowledged == 2 * len(some["aof-1"].held.jobs)
+    assert line.fix == sum(len(outcome.by_fix) for outcome in outcomes)
+    assert line.acknowledged == 2 * len(source_folders["aof-1"].held.jobs)
     assert table.decode(table.encode(line) * 2) == [line]
     assert table.summary([line]).startswith("2 cases, ")
     assert table.taken([line]).startswith("2 cases of each kind on redis 7.0.15 (`make ")

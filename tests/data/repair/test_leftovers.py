@@ -20,7 +20,7 @@ def found(*written: dict[str, Any], base: str = BASE) -> tuple[list[str], tuple[
     for name, known in zip(NAMES, written, strict=False):
         files.append(StoredFile(name.encode(), **known))
     best = filesets.find(None, files)[0]
-    return [one.name.decode() for one in best.increments], best.undecided
+    return [file.name.decode() for file in best.increments], best.undecided
 
 
 OLD: dict[str, Any] = {"first": BEGAN - 99, "last": BEGAN}

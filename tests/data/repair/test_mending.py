@@ -13,13 +13,13 @@ pytestmark = pytest.mark.pure
 
 
 def mend(*texts: bytes, deep: bool = False) -> MendedFiles:
-    files = [Increment(f"{n}.incr.aof", one) for n, one in enumerate(texts)]
+    files = [Increment(f"{n}.incr.aof", text) for n, text in enumerate(texts)]
     return mending.mend(files, units.KNOWN, deep=deep)
 
 
 def written(mended: MendedFiles, *texts: bytes) -> bytes:
     return b"".join(
-        b"".join(one.chunks(text)) for one, text in zip(mended.files, texts, strict=True)
+        b"".join(file.iter_chunks(text)) for file, text in zip(mended.files, texts, strict=True)
     )
 
 
@@ -41,7 +41,7 @@ def test_pop_after_a_gap_takes_the_job_named_in_its_unit():
     assert command(b"LPUSH", BASE + b":active", b"2") in after
     assert mended.explicit == 1
     assert mended.told[Job(0, BASE, b"2")].state == b"completed"
-    assert scan([after]).excess == 0
+    assert scan([after]).tail_size == 0
 
 
 def test_pop_of_an_unknown_job_is_dropped_and_reported():
@@ -75,10 +75,10 @@ def test_drops_edits_of_values_touched_by_lost_bytes():
 def test_counters_and_lists_continue_after_a_gap():
     """Otherwise each task that a worker took since would be done again, and ids be given again."""
     lost = flipped(command(b"LPUSH", b"celery", b"{}") + command(b"INCR", b"cart:42:id"), 0)
-    one = command(b"LPUSH", b"celery", b"{}") + command(b"RPOP", b"celery")
-    text = HEAD + lost + (one + command(b"INCR", b"cart:42:id")) * 9 + add(4)
+    push_and_pop = command(b"LPUSH", b"celery", b"{}") + command(b"RPOP", b"celery")
+    text = HEAD + lost + (push_and_pop + command(b"INCR", b"cart:42:id")) * 9 + add(4)
     mended = mend(text)
-    assert written(mended, text).count(one + command(b"INCR", b"cart:42:id")) == 9
+    assert written(mended, text).count(push_and_pop + command(b"INCR", b"cart:42:id")) == 9
     assert not mended.notes
 
 
@@ -130,12 +130,12 @@ def test_full_read_finds_duplicated_units():
 def test_output_has_only_complete_original_units(data):
     steps = [step(n) for n in range(1, 12) for step in (add, fetch, complete)]
     text = SELECT + b"".join(steps)
-    at = data.draw(st.integers(0, len(text) - 1))
+    offset = data.draw(st.integers(0, len(text) - 1))
     gone = data.draw(st.integers(0, 400))
-    damaged = text[:at] + data.draw(st.binary(max_size=200)) + text[at + gone :]
+    damaged = text[:offset] + data.draw(st.binary(max_size=200)) + text[offset + gone :]
     mended = mend(damaged)
     after = written(mended, damaged)
-    assert scan([after]).excess == 0
+    assert scan([after]).tail_size == 0
     safe = run([damaged], units.KNOWN).scan.safe_end
     assert after[: min(safe, len(after))] == damaged[:safe] or not mended.damaged
     for number in range(1, 12):

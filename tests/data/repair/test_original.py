@@ -23,8 +23,8 @@ def add_jobs(server):
 
 
 def repair_as_advised(data):
-    (found,) = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)["findings"]
-    type_line(found["do"].partition(" && sturdis repair")[0])
+    (finding,) = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)["findings"]
+    type_line(finding["do"].partition(" && sturdis repair")[0])
     return json.loads(sturdis("repair", str(data), "--yes", "--json").stdout)
 
 
@@ -41,14 +41,14 @@ def test_snapshot_repair_keeps_the_format_and_is_undoable(tmp_path):
     with start_server(data, "--rdbcompression", "no") as server:
         add_jobs(server)
         server.call("SAVE")
-    whole = dump.read_bytes()
-    at = whole.index(b"bull:mails:151")
-    damaged = whole[: at - 2] + b"\xf1" * 40 + whole[at + 38 :]
+    content = dump.read_bytes()
+    offset = content.index(b"bull:mails:151")
+    damaged = content[: offset - 2] + b"\xf1" * 40 + content[offset + 38 :]
     dump.write_bytes(damaged)
 
     result = repair_as_advised(data)
     assert result["appended"], "a list names a job that is lost"
-    assert (result["repairs_original"], dump.read_bytes()[:9]) == (True, whole[:9])
+    assert (result["repairs_original"], dump.read_bytes()[:9]) == (True, content[:9])
     with start_server(data) as server:
         assert JOBS - 5 < jobs_of(server) == sum(result["jobs"]["repaired"]["bull:mails"].values())
 
@@ -63,9 +63,9 @@ def test_the_single_file_of_redis_6_is_repaired_too(tmp_path):
     with start_server(tmp_path / "new", "--appendonly", "yes", "--appendfsync", "always") as server:
         add_jobs(server)
     (commands,) = (path.read_bytes() for path in tmp_path.glob("new/appendonlydir/*.incr.aof"))
-    at = commands.index(b"bull:mails:151")
+    offset = commands.index(b"bull:mails:151")
     data.mkdir()
-    single.write_bytes(commands[:at] + bytes(60) + commands[at + 60 :])
+    single.write_bytes(commands[:offset] + bytes(60) + commands[offset + 60 :])
 
     assert repair_as_advised(data)["repairs_original"]
     shutil.rmtree(data / "appendonlydir")  # Redis 6 does not know it

@@ -17,12 +17,14 @@ OLD = [(0, Record(0, 0, 9, key)) for key in (b"old", b"gone")]
 def missing(held: set[bytes], *commands: bytes, gap: bool = False) -> list[bytes]:
     """Return what is wrong with a server that holds these keys in database 0."""
     text = SELECT + b"".join(commands)
-    said = Readable()
+    contents = Readable()
     middle = len(SELECT)
     spans = [Span(0, middle), Span(middle, len(text))] if gap else [Span(0, len(text))]
-    said.read(text, spans)
-    found = said.missing(lambda db, keys: frozenset(keys) & (held if db == 0 else set()), OLD)
-    return [key for _db, key in found]
+    contents.read(text, spans)
+    problems = contents.find_mismatched_keys(
+        lambda db, keys: frozenset(keys) & (held if db == 0 else set()), OLD
+    )
+    return [key for _db, key in problems]
 
 
 def test_detects_missing_written_key():
@@ -54,8 +56,8 @@ def test_ignores_command_of_unknown_database():
 
 def test_a_finished_job_that_would_run_again_is_named():
     text = SELECT + add(1) + fetch(1) + complete(1)
-    said = Readable()
-    said.read(text, [Span(0, len(text))])
-    for state, again in ((b"completed", []), (b"wait", ["bull:mails:1"])):
+    contents = Readable()
+    contents.read(text, [Span(0, len(text))])
+    for state, expected in ((b"completed", []), (b"wait", ["bull:mails:1"])):
         queue = QueueJobs(0, BASE, {state: (b"1",)}, frozenset((b"1",)), frozenset(), {}, 1)
-        assert list(said.again(QueueSurvey((queue,), {0: 1}))) == again
+        assert list(contents.find_rerun_jobs(QueueSurvey((queue,), {0: 1}))) == expected

@@ -51,17 +51,17 @@ def link() -> Iterator[Link]:
 @given(written=st.lists(st.sampled_from(COMMANDS), max_size=12))
 def test_real_server_state_raises_no_false_alarm(link, written):
     link.call("FLUSHALL")
-    done = [
-        words
+    accepted = [
+        args
         for line in written
-        if not isinstance(link.call_all([words := tuple(line.encode().split())])[0], ErrorReply)
+        if not isinstance(link.call_all([args := tuple(line.encode().split())])[0], ErrorReply)
     ]
-    text = SELECT + b"".join(command(*words) for words in done)
+    text = SELECT + b"".join(command(*args) for args in accepted)
     files = Readable()
     files.read(text, [Span(0, len(text))])
 
     def existing(_db: int, keys) -> frozenset[bytes]:
-        found = link.call_all([("EXISTS", key) for key in keys])
-        return frozenset(key for key, there in zip(keys, found, strict=True) if there)
+        replies = link.call_all([("EXISTS", key) for key in keys])
+        return frozenset(key for key, there in zip(keys, replies, strict=True) if there)
 
-    assert list(files.missing(existing, ())) == []
+    assert list(files.find_mismatched_keys(existing, ())) == []

@@ -18,15 +18,15 @@ EMBEDDED = matrix.ROWS[3].server
 
 
 @pytest.fixture(scope="module")
-def hurt(tmp_path_factory):
+def damaged_folder(tmp_path_factory):
     """A damaged folder, to be copied."""
     return damaged.damaged(tmp_path_factory.mktemp("hurt") / "data", EMBEDDED)
 
 
 @pytest.fixture
-def data(hurt, tmp_path):
+def data(damaged_folder, tmp_path):
     path = tmp_path / "data"
-    for name, content in damaged.contents(hurt).items():
+    for name, content in damaged.contents(damaged_folder).items():
         (path / name).parent.mkdir(parents=True, exist_ok=True)
         (path / name).write_bytes(content)
     return path
@@ -35,10 +35,10 @@ def data(hurt, tmp_path):
 def refused(path: Path, *options: str) -> str:
     """Give the code that the command ended with; nothing is touched, and it exits as its family."""
     before = damaged.contents(path.parent)
-    answer = sturdis("repair", str(path), "--yes", *options)
+    result = sturdis("repair", str(path), "--yes", *options)
     assert damaged.contents(path.parent) == before
-    assert answer.returncode in (10, 11), answer
-    return error_code(answer)
+    assert result.returncode in (10, 11), result
+    return error_code(result)
 
 
 def test_rejects_missing_folder(tmp_path):
@@ -60,28 +60,28 @@ def test_rejects_folder_of_another_program(tmp_path):
 
 
 def test_appendonlydir_points_to_the_data_folder(data):
-    answer = sturdis("repair", str(data / PARTS))
-    assert error_code(answer) == "data.no_aof"
-    assert f"sturdis repair {data}\n" in answer.stderr
+    result = sturdis("repair", str(data / PARTS))
+    assert error_code(result) == "data.no_aof"
+    assert f"sturdis repair {data}\n" in result.stderr
 
 
 def test_sentinel_folder_requires_choosing_a_server(data, tmp_path):
     group = tmp_path / "group"
     (group / "sentinel-1").mkdir(parents=True)
     data.rename(group / "server-1")
-    answer = sturdis("repair", str(group), "--yes")
-    assert error_code(answer) == "data.no_aof"
-    assert f"sturdis doctor --data {group}\n" in answer.stderr
-    assert f"sturdis repair {group}/server-N\n" in answer.stderr
+    result = sturdis("repair", str(group), "--yes")
+    assert error_code(result) == "data.no_aof"
+    assert f"sturdis doctor --data {group}\n" in result.stderr
+    assert f"sturdis repair {group}/server-N\n" in result.stderr
 
 
 @pytest.mark.slow
 def test_the_advice_keeps_the_server_and_the_backup_that_were_named(data, tmp_path):
     options = ("--server", "embedded", "--keep", str(tmp_path / "backup"))
-    asked = sturdis("repair", str(data), *options)
-    assert f"sturdis repair {data} {' '.join(options)} --yes" in asked.stderr
-    done = sturdis("repair", str(data), *options, "--yes")
-    assert f"\n  sturdis up --data {data} --server embedded\n" in done.stdout
+    unconfirmed = sturdis("repair", str(data), *options)
+    assert f"sturdis repair {data} {' '.join(options)} --yes" in unconfirmed.stderr
+    result = sturdis("repair", str(data), *options, "--yes")
+    assert f"\n  sturdis up --data {data} --server embedded\n" in result.stdout
 
 
 @pytest.mark.parametrize(
@@ -100,29 +100,29 @@ def test_rejects_custom_file_names(data):
 
 def test_rejects_folder_used_by_up(tmp_path):
     with running("--data", str(tmp_path / "data")):
-        answer = sturdis("repair", str(tmp_path / "data"), "--yes")
-    assert (answer.returncode, error_code(answer)) == (11, "data.locked")
+        result = sturdis("repair", str(tmp_path / "data"), "--yes")
+    assert (result.returncode, error_code(result)) == (11, "data.locked")
 
 
 @pytest.mark.tier("proc")
 def test_rejects_folder_used_by_another_server(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes"):
-        answer = sturdis("repair", str(tmp_path / "data"), "--yes")
-    assert (answer.returncode, error_code(answer)) == (11, "data.locked")
-    assert "Reason: a server (process " in answer.stderr
+        result = sturdis("repair", str(tmp_path / "data"), "--yes")
+    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert "Reason: a server (process " in result.stderr
 
 
 def test_rejects_unreadable_folder(data):
     (data / INCREMENT).chmod(0)
-    answer = sturdis_of_an_ordinary_user("repair", str(data), "--yes")
-    assert (answer.returncode, error_code(answer)) == (11, "data.not_readable")
+    result = sturdis_of_an_ordinary_user("repair", str(data), "--yes")
+    assert (result.returncode, error_code(result)) == (11, "data.not_readable")
 
 
 @pytest.mark.slow
 def test_read_only_folder_still_shows_the_plan(data):
     (data / PARTS).chmod(0o500)
-    answer = sturdis_of_an_ordinary_user("repair", str(data), "--yes")
-    assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
+    result = sturdis_of_an_ordinary_user("repair", str(data), "--yes")
+    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
     dry = sturdis_of_an_ordinary_user("repair", str(data), "--dry-run")
     assert dry.returncode == 0, dry
     (data / PARTS).chmod(0o700)
@@ -145,8 +145,8 @@ def test_rejects_program_that_is_not_a_server(data):
 def test_rejects_server_too_old_for_the_base(data):
     (data / BASE).write_bytes(b"VALKEY080" + (data / BASE).read_bytes()[9:])
     assert refused(data, "--server", matrix.ROWS[0].server) == "data.newer_server"
-    answer = sturdis("repair", str(data), "--dry-run", "--server", matrix.ROWS[0].server)
-    assert "repair DIR --server PATH" in answer.stderr
+    result = sturdis("repair", str(data), "--dry-run", "--server", matrix.ROWS[0].server)
+    assert "repair DIR --server PATH" in result.stderr
 
 
 def _in_a_small_disk(folder: Path, size: str, script: str) -> subprocess.CompletedProcess[str]:
@@ -164,9 +164,9 @@ def test_rejects_disk_too_full_for_the_backup(data, tmp_path):
     disk.mkdir()
     repair = '"$PYTHON" -m sturdis repair "$1/data" --yes; code=$?; ls "$1"; exit $code'
     script = f'cp -r {data} "$1/data" && {repair}'
-    answer = _in_a_small_disk(disk, "8m", script)
-    assert (answer.returncode, answer.stdout) == (11, "data\n"), answer
-    assert "error[data.no_room]" in answer.stderr
+    result = _in_a_small_disk(disk, "8m", script)
+    assert (result.returncode, result.stdout) == (11, "data\n"), result
+    assert "error[data.no_room]" in result.stderr
 
 
 @pytest.mark.slow
@@ -178,7 +178,7 @@ def test_rejects_disk_too_full_for_the_proof(data, tmp_path):
     increment.write_bytes(increment.read_bytes() * 200)
     script = f'TMPDIR="$1" "$PYTHON" -m sturdis repair {data} --yes'
     before = damaged.contents(data)
-    answer = _in_a_small_disk(disk, "300k", script)
-    assert answer.returncode == 11, answer
-    assert "error[data.no_room]" in answer.stderr
+    result = _in_a_small_disk(disk, "300k", script)
+    assert result.returncode == 11, result
+    assert "error[data.no_room]" in result.stderr
     assert damaged.contents(data) == before

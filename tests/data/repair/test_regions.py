@@ -22,7 +22,7 @@ PLAIN = st.builds(
 WHOLE = st.lists(
     st.one_of(
         PLAIN, st.sampled_from([b"#TS:1795458415\r\n"]),
-        st.lists(PLAIN, min_size=2, max_size=4).map(lambda some: MULTI + b"".join(some) + EXEC),
+        st.lists(PLAIN, min_size=2, max_size=4).map(lambda commands: MULTI + b"".join(commands) + EXEC),
     ),
     min_size=1, max_size=12,
 )  # fmt: skip
@@ -46,21 +46,22 @@ def test_intact_file_is_kept_entirely(units):
 @given(WHOLE, st.data())
 def test_kept_data_is_valid_and_starts_with_the_safe_prefix(units, data):
     text = b"".join(units)
-    at = data.draw(st.integers(0, len(text)))
+    offset = data.draw(st.integers(0, len(text)))
     gone = data.draw(st.integers(0, 60))
     instead = data.draw(st.binary(max_size=40))
-    damaged = text[:at] + instead + text[at + gone :]
-    found = part(damaged)
+    damaged = text[:offset] + instead + text[offset + gone :]
+    result = part(damaged)
     left = kept(damaged)
-    assert scan([left]).excess == 0
-    assert found.kept[0].start == 0
-    ends = [span.end for span in found.kept]
+    assert scan([left]).tail_size == 0
+    assert result.kept[0].start == 0
+    ends = [span.end for span in result.kept]
     assert ends == sorted(ends)
     covered = sorted(
-        [(one.start, one.end) for one in found.kept] + [(one.start, one.end) for one in found.gaps]
+        [(span.start, span.end) for span in result.kept]
+        + [(span.start, span.end) for span in result.gaps]
     )
     assert covered[0][0] == 0
-    assert all(one[1] == other[0] for one, other in itertools.pairwise(covered))
+    assert all(span[1] == other[0] for span, other in itertools.pairwise(covered))
     assert covered[-1][1] == len(damaged)
 
 
@@ -78,14 +79,14 @@ def test_ignores_commands_inside_job_data():
     evil = add(2, command(b"FLUSHALL", b"x") * 9 + SELECT)
     units = [add(1), evil, add(3)]
     text = b"".join(units)
-    for at in (len(units[0]), len(units[0]) + 16, len(units[0]) + 25):
-        assert kept(flipped(text, at)) == units[0] + units[2], at
+    for offset in (len(units[0]), len(units[0]) + 16, len(units[0]) + 25):
+        assert kept(flipped(text, offset)) == units[0] + units[2], offset
 
 
 @pytest.mark.parametrize("odd", [b"SEU", b"MUKTI", b"HMSES"])
 def test_invalid_command_name_is_damage(odd):
-    whole = command(b"SET", b"k", b"v")
-    assert kept(whole + command(odd, b"k", b"v") + whole) == whole + whole
+    intact = command(b"SET", b"k", b"v")
+    assert kept(intact + command(odd, b"k", b"v") + intact) == intact + intact
 
 
 @pytest.mark.parametrize("name", [b"JSON.SET", b"json.set", b"XNEWDEL", b"CF.RESERVE" * 3])
@@ -98,14 +99,14 @@ def test_unlisted_command_is_not_damage(name):
 
 
 def test_repeated_lookalike_command_is_not_damage():
-    one, other = command(b"HMSES", b"k", b"v"), command(b"HMSES", b"l", b"w")
-    assert kept(add(1) + one + add(2) + other) == add(1) + one + add(2) + other
+    first, other = command(b"HMSES", b"k", b"v"), command(b"HMSES", b"l", b"w")
+    assert kept(add(1) + first + add(2) + other) == add(1) + first + add(2) + other
 
 
 def test_lookalike_command_known_to_the_server_is_not_damage():
     text = add(1) + command(b"SEU", b"k", b"v") + add(2)
-    found = regions.part(text, repair_units.KNOWN | {b"SEU": 3})
-    assert found.kept == (Span(0, len(text)),)
+    result = regions.part(text, repair_units.KNOWN | {b"SEU": 3})
+    assert result.kept == (Span(0, len(text)),)
 
 
 def test_spliced_command_name_is_dropped_with_following_bytes():
@@ -128,8 +129,8 @@ def test_keeps_unlisted_command_followed_by_intact_units():
 
 
 def test_command_with_too_few_arguments_is_damage():
-    whole = command(b"SET", b"k", b"v")
-    assert kept(whole + command(b"LREM", b"k") + whole) == whole + whole
+    intact = command(b"SET", b"k", b"v")
+    assert kept(intact + command(b"LREM", b"k") + intact) == intact + intact
 
 
 def test_drops_transaction_whose_multi_is_lost():
@@ -167,7 +168,7 @@ def test_duplicated_region_is_kept_once():
     text = b"".join(units)
     start, end = len(b"".join(units[:7])) + 50, len(b"".join(units[:15])) + 30
     twice = text[:end] + text[start:]
-    lost = [one for one in units if one not in kept(twice)]
+    lost = [unit for unit in units if unit not in kept(twice)]
     assert kept(twice).count(b"XADD") == len(units) - len(lost)
     assert len(lost) <= 1
     assert GapKind.DUPLICATE in {gap.kind for gap in part(twice).gaps}
@@ -176,8 +177,8 @@ def test_duplicated_region_is_kept_once():
 def test_commands_of_other_clients_between_two_damages_are_kept():
     units = [command(b"LPUSH", b"celery", b"mail %d" % number) for number in range(1000)]
     text = b"".join(units)
-    for at in (5 * 512, 40 * 512):
-        text = text[:at] + bytes(512) + text[at + 512 :]
+    for offset in (5 * 512, 40 * 512):
+        text = text[:offset] + bytes(512) + text[offset + 512 :]
     assert kept(text).count(b"LPUSH") > 940
 
 
@@ -185,18 +186,18 @@ def test_skips_several_damaged_regions():
     units = [add(number) for number in range(1, 40)]
     text = b"".join(units)
     size = len(units[0])
-    for at in (3, 14, 25):
-        text = flipped(text, sum(map(len, units[:at])) + 20)
+    for offset in (3, 14, 25):
+        text = flipped(text, sum(map(len, units[:offset])) + 20)
     assert kept(text).count(b"HMSET") == 36, size
 
 
 def test_keeps_commands_after_the_exec_of_a_damaged_transaction():
     plain = command(b"SET", b"k", b"v") + command(b"SET", b"l", b"v")
     broken = flipped(add(3), 5)
-    for at in range(len(MULTI) + 1, len(add(2)) - len(EXEC)):
-        if add(2)[at] in b"*$":
-            text = add(1) + flipped(add(2), at) + plain + broken + add(4)
-            assert kept(text) == add(1) + plain + add(4), at
+    for offset in range(len(MULTI) + 1, len(add(2)) - len(EXEC)):
+        if add(2)[offset] in b"*$":
+            text = add(1) + flipped(add(2), offset) + plain + broken + add(4)
+            assert kept(text) == add(1) + plain + add(4), offset
 
 
 def test_drops_commands_that_may_belong_to_a_damaged_transaction():

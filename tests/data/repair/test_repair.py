@@ -37,10 +37,10 @@ def rewrite(life: Server) -> None:
 def test_keeps_units_after_damage_with_consistent_job_states(server, tmp_path):
     data = damaged.damaged(tmp_path / "data", server)
     before = damaged.contents(data)
-    done = damaged.repair(data, server)
-    assert done.done
-    assert done.plan.before == {"bull:mails": {"wait": 6}}
-    assert done.plan.after == {"bull:mails": {"active": 1, "completed": 2, "wait": 4}}
+    result = damaged.repair(data, server)
+    assert result.done
+    assert result.plan.before == {"bull:mails": {"wait": 6}}
+    assert result.plan.after == {"bull:mails": {"active": 1, "completed": 2, "wait": 4}}
     assert damaged.contents(copies(data)[0]) == before
     with start_server(data, "--appendonly", "yes", server=server) as life:
         assert life.call("LRANGE", "bull:mails:wait", 0, -1) == (b"7", b"6", b"5", b"4")
@@ -78,8 +78,8 @@ def test_corrects_one_wrong_command_byte(server, tmp_path):
 @pytest.mark.parametrize("server", SERVERS)
 def test_corrects_one_wrong_base_bit(server, tmp_path):
     base = with_base(tmp_path / "data", server)
-    whole = base.read_bytes()
-    base.write_bytes(flipped(whole, len(whole) // 2))
+    content = base.read_bytes()
+    base.write_bytes(flipped(content, len(content) // 2))
     plan = damaged.repair(tmp_path / "data", server).plan
     assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 301})
     assert damaged.repair(tmp_path / "data", server).plan.is_needed is False
@@ -88,12 +88,12 @@ def test_corrects_one_wrong_base_bit(server, tmp_path):
 @pytest.mark.parametrize("server", ONE)
 def test_keeps_records_around_base_damage_and_reports_the_loss(server, tmp_path):
     base = with_base(tmp_path / "data", server)
-    whole = base.read_bytes()
-    middle = len(whole) // 2
-    base.write_bytes(whole[:middle] + bytes(512) + whole[middle + 512 :])
-    told = damaged.told(tmp_path / "data", "--yes")
-    lost = told["lost"]["keys_of_base"]["0"]
-    assert told["base"] == "salvaged"
+    content = base.read_bytes()
+    middle = len(content) // 2
+    base.write_bytes(content[:middle] + bytes(512) + content[middle + 512 :])
+    report = damaged.told(tmp_path / "data", "--yes")
+    lost = report["lost"]["keys_of_base"]["0"]
+    assert report["base"] == "salvaged"
     assert 0 < lost < 40
     with start_server(tmp_path / "data", "--appendonly", "yes", server=server) as life:
         assert life.call("DBSIZE") == 301 - lost
@@ -157,15 +157,15 @@ def test_keys_only_named_like_a_queue_are_unchanged(server, tmp_path):
 @pytest.mark.parametrize("server", ONE)
 def test_the_plan_of_many_queues_fits_on_a_screen(server, tmp_path):
     queues = [
-        unit(*(command(*(word.replace(b"mails", b"q%d" % n) for word in words)) for words in ADDED))
+        unit(*(command(*(word.replace(b"mails", b"q%d" % n) for word in args)) for args in ADDED))
         for n in range(200)
     ]
     broken = b"*3\r\n$3\r\nSET\r\n\xff\xff\xff"
     text = SELECT + b"".join(queues[:100]) + broken + b"".join(queues[100:])
     data = damaged.folder(tmp_path / "data", server, text)
-    answer = sturdis("repair", str(data), "--dry-run")
-    assert len(answer.stdout.splitlines()) < 30, answer.stdout
-    assert "in 200 queues" in answer.stdout
+    result = sturdis("repair", str(data), "--dry-run")
+    assert len(result.stdout.splitlines()) < 30, result.stdout
+    assert "in 200 queues" in result.stdout
 
 
 @pytest.mark.parametrize("server", ONE)
@@ -215,12 +215,12 @@ def test_increments_after_a_damaged_one_stay_separate_files(server, tmp_path):
 @pytest.mark.parametrize("server", ONE)
 def test_intact_folder_is_untouched(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server)
-    before = {one: one.stat() for one in data.rglob("*") if one.is_file()}
-    answer = sturdis("repair", str(data))
-    assert (answer.returncode, answer.stdout.split(" in ")[0]) == (0, "Nothing to repair")
-    after = {one: one.stat() for one in data.rglob("*") if one.is_file()}
-    assert {one: (stat.st_mtime_ns, stat.st_ino) for one, stat in before.items()} == {
-        one: (stat.st_mtime_ns, stat.st_ino) for one, stat in after.items()
+    before = {path: path.stat() for path in data.rglob("*") if path.is_file()}
+    result = sturdis("repair", str(data))
+    assert (result.returncode, result.stdout.split(" in ")[0]) == (0, "Nothing to repair")
+    after = {path: path.stat() for path in data.rglob("*") if path.is_file()}
+    assert {path: (stat.st_mtime_ns, stat.st_ino) for path, stat in before.items()} == {
+        path: (stat.st_mtime_ns, stat.st_ino) for path, stat in after.items()
     }
     assert copies(data) == []
 
@@ -229,11 +229,11 @@ def test_intact_folder_is_untouched(server, tmp_path):
 def test_a_dry_run_shows_the_plan_and_touches_nothing(server, tmp_path):
     data = damaged.damaged(tmp_path / "data", server)
     before = damaged.contents(tmp_path)
-    answer = sturdis("repair", str(data), "--dry-run")
-    assert answer.returncode == 0
-    assert "transactions found after the damage" in answer.stdout
-    assert ["wait", "6", "4"] in map(str.split, answer.stdout.splitlines())
-    assert "after processing the command 'exec' (4 times)" in answer.stdout
+    result = sturdis("repair", str(data), "--dry-run")
+    assert result.returncode == 0
+    assert "transactions found after the damage" in result.stdout
+    assert ["wait", "6", "4"] in map(str.split, result.stdout.splitlines())
+    assert "after processing the command 'exec' (4 times)" in result.stdout
     assert damaged.contents(tmp_path) == before
 
 
@@ -251,9 +251,9 @@ def test_changes_nothing_without_confirmation(server, tmp_path):
 def test_job_states_reveal_cleanly_duplicated_units(server, tmp_path):
     once = fetch(1) + complete(1)
     data = damaged.folder(tmp_path / "data", server, HEAD + once + once)
-    done = damaged.repair(data, server)
-    assert (done.done, done.plan.duplicates) == (True, 2)
-    assert done.plan.after["bull:mails"] == {"completed": 1, "wait": 5}
+    result = damaged.repair(data, server)
+    assert (result.done, result.plan.duplicates) == (True, 2)
+    assert result.plan.after["bull:mails"] == {"completed": 1, "wait": 5}
 
 
 @pytest.mark.parametrize("server", ONE)
@@ -263,8 +263,8 @@ def test_up_starts_on_repaired_data(server, tmp_path):
             up.cli("set", f"key{number}", "v" * 50)
     path = tmp_path / "data" / INCREMENT
     content = path.read_bytes()
-    at = content.index(b"key1") - 6
-    path.write_bytes(damaged.broken(content, at))
+    offset = content.index(b"key1") - 6
+    path.write_bytes(damaged.broken(content, offset))
     assert damaged.told(tmp_path / "data", "--yes")["done"] is True
     with running("--data", str(tmp_path / "data")) as up:
         assert int(up.cli("dbsize")) == 4
@@ -299,7 +299,7 @@ def test_empty_increment_needs_no_repair(server, tmp_path):
     with start_server(data, "--appendonly", "yes", server=server) as life:
         rewrite(life)
         life.kill()
-    assert [one for one in (data / PARTS).glob("*.incr.aof") if one.stat().st_size == 0]
+    assert [path for path in (data / PARTS).glob("*.incr.aof") if path.stat().st_size == 0]
     assert not damaged.repair(data, server).plan.is_needed
 
 
@@ -307,8 +307,8 @@ def test_empty_increment_needs_no_repair(server, tmp_path):
 @pytest.mark.parametrize("server", SERVERS)
 def test_rebuilt_manifest_omits_increment_already_in_the_base(server, tmp_path):
     data = tmp_path / "data"
-    words = ("--appendonly", "yes", "--aof-timestamp-enabled", "yes")
-    with start_server(data, *words, server=server) as life:
+    args = ("--appendonly", "yes", "--aof-timestamp-enabled", "yes")
+    with start_server(data, *args, server=server) as life:
         life.call("RPUSH", "list", "old")
         before = (data / INCREMENT).read_bytes()
         life.call("BGREWRITEAOF")
@@ -321,7 +321,7 @@ def test_rebuilt_manifest_omits_increment_already_in_the_base(server, tmp_path):
     (data / MANIFEST).unlink()
     plan = damaged.repair(data, server).plan
     assert f"skipping {second.name}, because the base file is newer" in plan.manifest
-    with start_server(data, *words, server=server) as life:
+    with start_server(data, *args, server=server) as life:
         assert life.call("LRANGE", "list", 0, -1) == (b"old", b"new")
 
 
@@ -333,15 +333,15 @@ def test_reports_increment_that_may_be_in_the_base(server, tmp_path):
     first.rename(first.with_name("appendonly.aof.2.incr.aof"))
     (data / PARTS / "appendonly.aof.3.incr.aof").write_bytes(b"")
     (data / MANIFEST).unlink()
-    (told,) = damaged.told(data, "--dry-run")["undecided"]
-    assert told.startswith("appendonly.aof.2.incr.aof is kept, although the base file may")
+    (message,) = damaged.told(data, "--dry-run")["undecided"]
+    assert message.startswith("appendonly.aof.2.incr.aof is kept, although the base file may")
 
 
 @pytest.mark.parametrize("server", ONE)
 def test_bytes_that_servers_ignore_lose_no_unit(server, tmp_path):
     """It reads a number and ignores what follows it in the line: a plain start loses nothing."""
-    at = HEAD.rindex(b"\r\n$5\r\nHMSET")
-    data = damaged.folder(tmp_path / "data", server, HEAD[:at] + b"\xffxyz" + HEAD[at:])
+    offset = HEAD.rindex(b"\r\n$5\r\nHMSET")
+    data = damaged.folder(tmp_path / "data", server, HEAD[:offset] + b"\xffxyz" + HEAD[offset:])
     plan = damaged.repair(data, server).plan
     assert sum(file.corrected for file in plan.files) == 1
     assert not plan.resolutions

@@ -23,30 +23,30 @@ BASE = b"bull:mails"
 def queue(counter: int = 9, *, hashes: str = "", without: str = "", started: str = "",
           **states: str) -> QueueJobs:  # fmt: skip
     """Give a queue; ids are one letter each, and states named with `_` for `-`."""
-    ids = {part.replace("_", "-").encode(): _ids(some) for part, some in states.items()}
+    ids = {part.replace("_", "-").encode(): _ids(letters) for part, letters in states.items()}
     known = frozenset(_ids(hashes)).union(*ids.values()) if hashes != "none" else frozenset()
     by_hash = dict.fromkeys(known, JobLastSeen(b"active" if started else b"wait"))
     return QueueJobs(0, BASE, ids, known, frozenset(_ids(without)), by_hash, counter)
 
 
-def _ids(some: str) -> tuple[bytes, ...]:
-    return tuple(one.encode() for one in some)
+def _ids(letters: str) -> tuple[bytes, ...]:
+    return tuple(job_id.encode() for job_id in letters)
 
 
 def resolved(
     now: QueueJobs,
-    told: dict[str, JobLastSeen] | None = None,
+    last_seen: dict[str, JobLastSeen] | None = None,
     before: QueueJobs | None = None,
     lost: bytes = b"",
 ) -> Resolved:
-    known = {Job(0, BASE, one.encode()): where for one, where in (told or {}).items()}
+    known = {Job(0, BASE, job_id.encode()): where for job_id, where in (last_seen or {}).items()}
     earlier = QueueSurvey((before,), {0: 1}) if before else None
-    named = {base: Numbers.of(ids) for base, ids in plan.named_ids([lost], [BASE]).items()}
+    named = {base: Numbers.from_ids(ids) for base, ids in plan.named_ids([lost], [BASE]).items()}
     return resolve(earlier, QueueSurvey((now,), {0: 1}), known, named)
 
 
 def commands(found: Resolved) -> list[str]:
-    return [str(one).replace("bull:mails:", "") for one in found.commands]
+    return [str(command).replace("bull:mails:", "") for command in found.commands]
 
 
 def test_counter_is_raised_above_every_id_found():
@@ -67,20 +67,25 @@ def test_partial_id_does_not_raise_the_counter(lost):
 def test_implausible_id_is_reported_and_ignored():
     below, beyond = 10**13 - 1, 10**13
     high = QueueJobs(0, BASE, {}, frozenset((b"%d" % beyond,)), frozenset(), {}, 5)
-    for found in (
+    for resolution in (
         resolved(queue(5), lost=b"bull:mails:%d\r\n" % beyond),
         resolved(high, before=high),
     ):
-        assert commands(found) == [f"INCRBY id {SPARE_IDS}"]
-        (told,) = found.undecided
-        assert told.startswith(f"bull:mails: the ID counter is not raised above job ID {beyond},")
-    found = resolved(queue(5), lost=b"bull:mails:%d\r\n" % below)
-    assert (commands(found), found.undecided) == ([f"INCRBY id {below - 5 + SPARE_IDS}"], ())
+        assert commands(resolution) == [f"INCRBY id {SPARE_IDS}"]
+        (message,) = resolution.undecided
+        assert message.startswith(
+            f"bull:mails: the ID counter is not raised above job ID {beyond},"
+        )
+    resolution = resolved(queue(5), lost=b"bull:mails:%d\r\n" % below)
+    assert (commands(resolution), resolution.undecided) == (
+        [f"INCRBY id {below - 5 + SPARE_IDS}"],
+        (),
+    )
 
 
 def test_job_in_two_states_follows_its_last_unit():
-    found = resolved(queue(wait="a", active="a"), {"a": JobLastSeen(b"wait")})
-    assert commands(found)[:-1] == ["LREM active 1 a"]
+    resolution = resolved(queue(wait="a", active="a"), {"a": JobLastSeen(b"wait")})
+    assert commands(resolution)[:-1] == ["LREM active 1 a"]
 
 
 def test_job_in_two_states_defaults_to_the_later_state():
@@ -91,10 +96,10 @@ def test_job_in_two_states_defaults_to_the_later_state():
 @pytest.mark.parametrize("pending", ["wait", "active", "delayed"])
 @pytest.mark.parametrize("told", [b"wait", b"active", b"delayed"])
 def test_finished_job_stays_finished(finished, pending, told):
-    found = resolved(queue(**{finished: "a", pending: "a"}), {"a": JobLastSeen(told, b"7")})
+    resolution = resolved(queue(**{finished: "a", pending: "a"}), {"a": JobLastSeen(told, b"7")})
     removal = "ZREM delayed a" if pending == "delayed" else f"LREM {pending} 1 a"
-    assert commands(found)[:-1] == [removal]
-    assert found.undecided[0].startswith(f"bull:mails:a: the job stays in {finished}")
+    assert commands(resolution)[:-1] == [removal]
+    assert resolution.undecided[0].startswith(f"bull:mails:a: the job stays in {finished}")
 
 
 def test_removes_duplicate_list_entry():
@@ -102,8 +107,8 @@ def test_removes_duplicate_list_entry():
 
 
 def test_job_moves_to_the_state_of_its_last_unit():
-    found = resolved(queue(wait="a"), {"a": JobLastSeen(b"delayed", b"77")})
-    assert commands(found)[:-1] == ["LREM wait 1 a", "ZADD delayed 77 a"]
+    resolution = resolved(queue(wait="a"), {"a": JobLastSeen(b"delayed", b"77")})
+    assert commands(resolution)[:-1] == ["LREM wait 1 a", "ZADD delayed 77 a"]
 
 
 def test_a_job_that_waits_in_a_paused_queue_stays_there():
@@ -111,8 +116,8 @@ def test_a_job_that_waits_in_a_paused_queue_stays_there():
 
 
 def test_a_job_that_was_removed_leaves_its_state():
-    found = resolved(queue(completed="a"), {"a": JobLastSeen(REMOVED)})
-    assert commands(found)[:-1] == ["ZREM completed a"]
+    resolution = resolved(queue(completed="a"), {"a": JobLastSeen(REMOVED)})
+    assert commands(resolution)[:-1] == ["ZREM completed a"]
 
 
 def test_removes_id_without_a_hash():
@@ -127,9 +132,9 @@ def test_marker_is_not_a_job():
 
 
 def test_job_without_payload_reaches_no_worker():
-    found = resolved(queue(wait="a", without="a"))
-    assert commands(found)[:-1] == ["LREM wait 1 a"]
-    assert found.undecided == ("bull:mails:a: the job's data was lost",)
+    resolution = resolved(queue(wait="a", without="a"))
+    assert commands(resolution)[:-1] == ["LREM wait 1 a"]
+    assert resolution.undecided == ("bull:mails:a: the job's data was lost",)
 
 
 def test_unstarted_orphan_becomes_waiting():
@@ -168,4 +173,6 @@ def test_tracks_jobs_with_any_id(job_id):
     fetched = [(b"SET", key + b":lock", b"token"), (b"HSET", key, b"processedOn", b"5")]
     assert dict(job_states.told(0, fetched))[job].state == b"active"
     deleted = dict(job_states.told(0, [(b"DEL", key, key + b":logs", BASE + b":meta")]))
-    assert {one: last.state for one, last in deleted.items() if one.base == BASE} == {job: b""}
+    assert {
+        deleted_job: last.state for deleted_job, last in deleted.items() if deleted_job.base == BASE
+    } == {job: b""}

@@ -33,13 +33,13 @@ def damaged(*, others: str) -> bytes:
 def kept(text: bytes, written: dict[int, str], stated=None) -> dict[tuple[int, str], int]:
     """Count the keys that are kept, by database and customer. `written`: a key of each database."""
     evidence = Evidence({db: [key.encode()] for db, key in written.items()}, stated)
-    found = snapshots.settled(text, snapshots.take_apart(text), written, evidence=evidence).found
-    assert found is not None
+    result = snapshots.settled(text, snapshots.take_apart(text), written, evidence=evidence).found
+    assert result is not None
     counted: dict[tuple[int, str], int] = {}
-    for run in found.runs:
+    for run in result.runs:
         for record in databases.keys(text, run):
-            place = run.database, text[record.start : record.end][-1:].decode("latin-1")
-            counted[place] = counted.get(place, 0) + 1
+            owner = run.database, text[record.start : record.end][-1:].decode("latin-1")
+            counted[owner] = counted.get(owner, 0) + 1
     return counted
 
 
@@ -47,9 +47,9 @@ ORDER = "bull:orders:99"
 
 
 def test_unplaced_keys_go_to_the_database_where_later_writes_have_their_queue():
-    found = kept(damaged(others="bull:orders"), {0: ORDER, 2: ORDER})
-    assert found == {(0, "A"): 20, (2, "B"): found[2, "B"]}
-    assert found[2, "B"] > 20
+    result = kept(damaged(others="bull:orders"), {0: ORDER, 2: ORDER})
+    assert result == {(0, "A"): 20, (2, "B"): result[2, "B"]}
+    assert result[2, "B"] > 20
 
 
 @pytest.mark.parametrize(
@@ -66,9 +66,9 @@ def test_queues_of_the_same_name_are_not_mixed():
     for unknown in (text, text.replace(b"\xfb\x14\0", b"")):
         for seen in ((0,), (0, 2), (0, 2, 3)):
             for stated in (None, 0):
-                found = kept(unknown, dict.fromkeys(seen, ORDER), stated)
-                assert (0, "B") not in found
-                assert found[0, "A"] >= 19
+                result = kept(unknown, dict.fromkeys(seen, ORDER), stated)
+                assert (0, "B") not in result
+                assert result[0, "A"] >= 19
 
 
 def test_user_can_specify_the_database():
@@ -93,24 +93,24 @@ def test_the_specified_database_does_not_merge_two_parts():
 
 @pytest.mark.parametrize("seed", range(200))
 def test_no_key_changes_its_database(seed):
-    rnd = dice(seed)
-    customers = dict(zip(sorted(rnd.sample(range(6), rnd.randint(1, 3))), "ABC", strict=False))
+    rng = dice(seed)
+    customers = dict(zip(sorted(rng.sample(range(6), rng.randint(1, 3))), "ABC", strict=False))
     text, written = b"REDIS0010", {}
     for database, customer in customers.items():
-        queue = rnd.choice(("bull:orders", f"bull:only-{customer}"))
-        names = (f"{queue}:{number}" for number in range(rnd.randint(10, 60)))
+        queue = rng.choice(("bull:orders", f"bull:only-{customer}"))
+        names = (f"{queue}:{number}" for number in range(rng.randint(10, 60)))
         text += keys(database, f"of {customer}", *names)
-        if rnd.random() < 0.5:
+        if rng.random() < 0.5:
             written[database] = f"{queue}:99"
-    at, size = rnd.randrange(len(text)), rnd.choice((20, 100))
-    text = text[:at] + b"\xf9" * len(text[at : at + size]) + text[at + size :] + END
-    assert {place for place in kept(text, written) if place[1] in "ABC"} <= customers.items()
+    offset, size = rng.randrange(len(text)), rng.choice((20, 100))
+    text = text[:offset] + b"\xf9" * len(text[offset : offset + size]) + text[offset + size :] + END
+    assert {owner for owner in kept(text, written) if owner[1] in "ABC"} <= customers.items()
 
 
 def test_intact_snapshot_is_unchanged():
     text = b"REDIS0010" + keys(0, "of A", "a", "b") + END
 
-    found = snapshots.examine(text, checksum.verify(text))
-    assert (found.state, found.end, b"".join(found.chunks(text))) == (
+    result = snapshots.examine(text, checksum.verify(text))
+    assert (result.state, result.end, b"".join(result.iter_chunks(text))) == (
         BaseState.WHOLE, len(text), text,
     )  # fmt: skip

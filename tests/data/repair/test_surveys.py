@@ -13,16 +13,16 @@ def survey(*ids: bytes, counter: int = 7) -> QueueSurvey:
 
 
 def test_job_in_one_state_is_not_damage():
-    assert list(survey(b"7", b"6").doubled()) == []
-    assert list(survey(b"90001", counter=1).doubled()) == [], "an id of its own"
+    assert list(survey(b"7", b"6").describe_duplicates()) == []
+    assert list(survey(b"90001", counter=1).describe_duplicates()) == [], "an id of its own"
 
 
 def test_reports_id_that_would_be_reused():
-    assert list(survey(b"7", b"8").taken()) == [
+    assert list(survey(b"7", b"8").describe_id_collisions()) == [
         "the next job to be added would overwrite bull:mails:8"
     ]
-    assert list(survey(b"7", b"90001").taken()) == []
+    assert list(survey(b"7", b"90001").describe_id_collisions()) == []
 
 
 def test_job_listed_twice_is_one_job():
-    assert list(survey(b"7", b"7").doubled()) == ["bull:mails:7 (wait, wait)"]
+    assert list(survey(b"7", b"7").describe_duplicates()) == ["bull:mails:7 (wait, wait)"]

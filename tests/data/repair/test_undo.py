@@ -32,13 +32,13 @@ def test_undo_restores_every_byte_and_is_idempotent(has_manifest, tmp_path):
     before = of_server(data)
     assert damaged.repair(data, EMBEDDED).done
     repaired = of_server(data)
-    answer = undo(data)
-    assert (answer.returncode, answer.stdout.split()[0]) == (0, "Restored"), answer
+    result = undo(data)
+    assert (result.returncode, result.stdout.split()[0]) == (0, "Restored"), result
     assert of_server(data) == before
     (kept,) = tmp_path.glob("data.before-undo-*")
     assert of_server(kept) == repaired
-    again = undo(data)
-    assert (again.returncode, again.stdout.split(":")[0]) == (0, "Nothing to undo")
+    rerun = undo(data)
+    assert (rerun.returncode, rerun.stdout.split(":")[0]) == (0, "Nothing to undo")
     assert of_server(data) == before
     assert damaged.repair(data, EMBEDDED).done, "it can be repaired again"
 

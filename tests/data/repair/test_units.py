@@ -22,11 +22,11 @@ COMMANDS = st.lists(st.tuples(st.sampled_from([b"SET", b"hset"]), ARGUMENTS, ARG
 @given(COMMANDS, st.booleans())
 def test_yields_raw_commands_with_offsets(some, is_stamped):
     stamp = b"#TS:1795458415\r\n" if is_stamped else b""
-    texts = [command(*words) for words in some]
-    text = b"".join(stamp + one for one in texts)
-    ends = list(itertools.accumulate(len(stamp) + len(one) for one in texts))
-    found = list(units.commands(text, 0, len(text)))
-    assert [tuple(one.words) for one in found] == some
-    assert [one.name for one in found] == [words[0].upper() for words in some]
-    assert [one.end for one in found] == ends
-    assert [text[one.start : one.end] for one in found] == texts
+    texts = [command(*args) for args in some]
+    text = b"".join(stamp + encoded for encoded in texts)
+    ends = list(itertools.accumulate(len(stamp) + len(encoded) for encoded in texts))
+    parsed = list(units.commands(text, 0, len(text)))
+    assert [tuple(entry.words) for entry in parsed] == some
+    assert [entry.name for entry in parsed] == [args[0].upper() for args in some]
+    assert [entry.end for entry in parsed] == ends
+    assert [text[entry.start : entry.end] for entry in parsed] == texts

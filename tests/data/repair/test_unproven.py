@@ -32,9 +32,9 @@ def of_a_module(path: Path, server: str) -> Path:
 def test_unknown_command_is_kept_but_unproven(server, tmp_path):
     data = of_a_module(tmp_path / "data", server)
     before = damaged.contents(tmp_path)
-    answer = sturdis("repair", str(data), "--yes", "--server", server)
-    assert (answer.returncode, error_code(answer)) == (11, "data.not_proven")
-    assert "command 'JSON.SET'" in answer.stderr.partition("Reason: ")[2]
+    result = sturdis("repair", str(data), "--yes", "--server", server)
+    assert (result.returncode, error_code(result)) == (11, "data.not_proven")
+    assert "command 'JSON.SET'" in result.stderr.partition("Reason: ")[2]
     assert damaged.contents(tmp_path) == before
 
 
@@ -68,10 +68,10 @@ def test_proof_fails_if_the_server_loads_different_data(tmp_path, options, befor
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     server = of_its_own(tmp_path / "server", options, before)
     all_before = damaged.contents(tmp_path)
-    with pytest.raises(DataError) as caught:
+    with pytest.raises(DataError) as exc_info:
         damaged.repair(data, str(server))
-    assert caught.value.code == "data.not_proven"
-    assert why in caught.value.why
+    assert exc_info.value.code == "data.not_proven"
+    assert why in exc_info.value.why
     assert damaged.contents(tmp_path) == all_before
 
 
@@ -88,10 +88,10 @@ def test_a_command_of_a_module_is_kept_by_a_server_that_has_it(tmp_path):
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_server_is_asked_which_commands_it_has(server):
     with scratch_server.Scratch(binaries.inspect(server)) as scratch:
-        found = scratch.commands()
-    assert found[b"HSET"] == -4
-    assert b"GET" not in found
-    assert not found.keys() - units.KNOWN.keys(), "the table lacks what the matrix has"
+        commands = scratch.read_command_arities()
+    assert commands[b"HSET"] == -4
+    assert b"GET" not in commands
+    assert not commands.keys() - units.KNOWN.keys(), "the table lacks what the matrix has"
 
 
 @pytest.mark.tier("embedded")
@@ -103,9 +103,9 @@ def test_a_folder_that_changes_between_plan_and_repair_is_left_alone(tmp_path):
             file.write(b"*1")
         return True
 
-    with pytest.raises(DataError) as caught:
+    with pytest.raises(DataError) as exc_info:
         run.repair(data, agree=agree, server=EMBEDDED)
-    assert caught.value.code == "data.changed"
+    assert exc_info.value.code == "data.changed"
     require_only(data)
 
 
@@ -120,9 +120,9 @@ def test_a_folder_that_changes_while_it_is_copied_is_left_alone(tmp_path):
                 file.write(b"*1")
             seen.append((data / INCREMENT).read_bytes())
 
-    with pytest.raises(DataError) as caught:
+    with pytest.raises(DataError) as exc_info:
         run.repair(data, agree=lambda _plan: True, server=EMBEDDED, tell=tell)
-    assert caught.value.code == "data.changed"
+    assert exc_info.value.code == "data.changed"
     require_only(data)
     assert (data / INCREMENT).read_bytes() == seen[0]
 
@@ -164,14 +164,14 @@ run.repair(data, agree=lambda _plan: True, server=sys.argv[2])
 def test_backup_mismatch_aborts_the_repair(tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     before = damaged.contents(data)
-    words = [sys.executable, "-c", SPOILED, str(data), EMBEDDED, INCREMENT]
-    answer = subprocess.run(words, capture_output=True, text=True, check=False)
-    assert "does not match the original file" in answer.stderr
+    args = [sys.executable, "-c", SPOILED, str(data), EMBEDDED, INCREMENT]
+    result = subprocess.run(args, capture_output=True, text=True, check=False)
+    assert "does not match the original file" in result.stderr
     require_only(data)
     assert before.items() <= damaged.contents(data).items()
 
 
 def require_only(data: Path) -> None:
     """Make sure that no copy is left, and that no repair has begun."""
-    assert [one.name for one in data.parent.iterdir()] == ["data"]
+    assert [path.name for path in data.parent.iterdir()] == ["data"]
     assert not (data / "repair.json").exists()

@@ -12,28 +12,28 @@ class Unit:
     end: int
 
 
-def units(whole: bytes) -> Iterator[Unit]:
+def units(data: bytes) -> Iterator[Unit]:
     """Yield the units of an intact incremental AOF."""
     start: int | None = None
-    at = 0
-    while at < len(whole):
-        begun = at
-        words, at = _line(whole, at)
-        if words == [b"MULTI"]:
+    offset = 0
+    while offset < len(data):
+        begun = offset
+        args, offset = _line(data, offset)
+        if args == [b"MULTI"]:
             start = begun
-        if words == [b"EXEC"] or start is None:
-            yield Unit(begun if start is None else start, at)
+        if args == [b"EXEC"] or start is None:
+            yield Unit(begun if start is None else start, offset)
             start = None
 
 
-def _line(whole: bytes, at: int) -> tuple[list[bytes], int]:
+def _line(data: bytes, at: int) -> tuple[list[bytes], int]:
     """Return a command's arguments and end offset. Annotations have no arguments."""
-    is_command = whole[at : at + 1] == b"*"
-    begun, at = at, whole.index(b"\n", at) + 1
-    words: list[bytes] = []
-    for _ in range(int(whole[begun + 1 : at]) if is_command else 0):
-        text = whole.index(b"\n", at) + 1
-        behind = text + int(whole[at + 1 : text])
-        words.append(whole[text:behind])
+    is_command = data[at : at + 1] == b"*"
+    begun, at = at, data.index(b"\n", at) + 1
+    args: list[bytes] = []
+    for _ in range(int(data[begun + 1 : at]) if is_command else 0):
+        text = data.index(b"\n", at) + 1
+        behind = text + int(data[at + 1 : text])
+        args.append(data[text:behind])
         at = behind + 2
-    return words, at
+    return args, at

@@ -33,9 +33,9 @@ class AutoSite(Site):
 
     def await_current(self):
         def is_current():
-            answer = sturdis("archive", "status", self.url, self.address, "--json")
-            status = json.loads(answer.stdout)
-            return answer.returncode == 0 and not status.get("unstored")
+            result = sturdis("archive", "status", self.url, self.address, "--json")
+            status = json.loads(result.stdout)
+            return result.returncode == 0 and not status.get("unstored")
 
         wait_until(is_current, "the backup is current")
 

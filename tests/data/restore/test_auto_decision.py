@@ -85,10 +85,10 @@ def test_each_doubt_is_named(doubt):
 
 
 def test_no_doubt_cancels_another_whatever_the_limit():
-    chance = random.Random(1)  # noqa: S311  a seed
+    rng = random.Random(1)  # noqa: S311  a seed
     for _ in range(500):
         facts = {}
-        for doubt in chance.sample([*DOUBTS], chance.randint(2, 5)):
+        for doubt in rng.sample([*DOUBTS], rng.randint(2, 5)):
             facts |= DOUBTS[doubt]
         assert decide(**facts, limit_ms=10**9).state == "skipped", facts
 
@@ -117,14 +117,14 @@ def test_jobs_must_fit_and_be_older_than_the_restart():
 
 @pytest.mark.parametrize("seed", range(30))
 def test_counts_the_unobserved_time_however_often_the_backup_process_is_replaced(seed):
-    chance = random.Random(seed)  # noqa: S311  a seed
+    rng = random.Random(seed)  # noqa: S311  a seed
     old = ServerFacts(run_id="old", started_ms=1)
     now = NOW
     state = timeline.record_poll(timeline.resume(None, 0, now), now, old, is_current=True)
     expected_ms = 0
-    for server in [old] * chance.randint(0, 20) + [None] * chance.randint(1, 50):
-        if chance.random() < 0.2:
-            absence_ms = chance.choice([0, 60_000])
+    for server in [old] * rng.randint(0, 20) + [None] * rng.randint(1, 50):
+        if rng.random() < 0.2:
+            absence_ms = rng.choice([0, 60_000])
             now += absence_ms
             expected_ms += absence_ms
             state = timeline.resume(formats.decode(formats.encode(state), Timeline), NOW, now)
@@ -157,11 +157,11 @@ def test_watch_alerts_on_jobs_that_were_withheld():
 
 
 def test_watch_sends_each_result_once():
-    done = AutoRestore(
+    record = AutoRestore(
         run_id="a", time_ms=NOW, state="restored", cause="restart", losses=("1",), jobs=7
     )
-    records = [done, replace(done, time_ms=NOW + 1, state="skipped", reason="it was flushed")]
-    records += [replace(done, time_ms=NOW + 2, state="started"), replace(done, time_ms=1)]
+    records = [record, replace(record, time_ms=NOW + 1, state="skipped", reason="it was flushed")]
+    records += [replace(record, time_ms=NOW + 2, state="started"), replace(record, time_ms=1)]
     sent = [*auto_restores.unsent(records, [], NOW / 1000, PLAIN)]
     assert [notice.finding.id for notice in sent] == ["jobs.restored", "jobs.not_restored"]
     assert "7 jobs" in sent[0].finding.seen

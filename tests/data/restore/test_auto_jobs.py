@@ -31,29 +31,29 @@ PAUSE = QueueLine(prefix="bull", queue="paused", major=6, settings={}, is_paused
 
 
 def build_job(queue, job_id, state, due_ms=0, **fields):
-    place = str(due_ms * DELAY_UNIT)
+    score = str(due_ms * DELAY_UNIT)
     fields = {"timestamp": "1", **fields}
-    return JobLine(prefix="bull", queue=queue, id=job_id, state=state, place=place, fields=fields)
+    return JobLine(prefix="bull", queue=queue, id=job_id, state=state, place=score, fields=fields)
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_withholds_exactly_the_jobs_and_flows_that_a_worker_can_have_touched(seed):
-    chance = random.Random(seed)  # noqa: S311  a seed
+    rng = random.Random(seed)  # noqa: S311  a seed
     lines = [PAUSE]
     expected = set()
     for number in range(40):
-        is_flow = chance.random() < 0.5
+        is_flow = rng.random() < 0.5
         group = [build_job("running", f"p{number}", "waiting-children")] if is_flow else []
         fields = {"parentKey": f"bull:running:p{number}"} if is_flow else {}
         is_touched = False
-        for child in range(chance.randint(1, 3) if is_flow else 1):
-            queue = chance.choice(["running", "paused"])
-            state, due_ms, runs_in = chance.choice(KINDS)
+        for child in range(rng.randint(1, 3) if is_flow else 1):
+            queue = rng.choice(["running", "paused"])
+            state, due_ms, runs_in = rng.choice(KINDS)
             group.append(build_job(queue, f"{number}-{child}", state, due_ms, **fields))
             is_touched |= queue in runs_in
         lines += group
         expected.update(map(key_of, group if is_touched else ()))
-    chance.shuffle(lines)
+    rng.shuffle(lines)
 
     assert select_withheld(lambda: lines, Doubts(UNTIL_MS)) == expected
     assert select_withheld(lambda: lines, Doubts()) == set()
@@ -76,18 +76,18 @@ def test_an_untraced_job_is_withheld_however_short_the_outage():
 @pytest.mark.parametrize("seed", range(20))
 def test_the_cutoff_never_puts_a_job_on_the_wrong_side_of_a_snapshot(seed):
     """Simulate a rollback, after which workers run some jobs and producers reuse some IDs."""
-    chance = random.Random(seed)  # noqa: S311  a seed
+    rng = random.Random(seed)  # noqa: S311  a seed
     for _ in range(30):
-        saved_counter = chance.randint(0, 30)
-        counter = saved_counter + chance.choice([0, 3, 50])
-        remaining = chance.choice([0, 0.2, 0.9])
+        saved_counter = rng.randint(0, 30)
+        counter = saved_counter + rng.choice([0, 3, 50])
+        remaining = rng.choice([0, 0.2, 0.9])
         jobs = {}
         for position in range(1, 31):
-            number = position if chance.random() < 0.7 else 0
+            number = position if rng.random() < 0.7 else 0
             presence = "missing"
-            if position <= counter and chance.random() < remaining:
+            if position <= counter and rng.random() < remaining:
                 presence = "present" if position <= saved_counter else "id_reused"
-            timestamp = UNTIL_MS + 1_000 * position + chance.randint(-2_000, 2_000)
+            timestamp = UNTIL_MS + 1_000 * position + rng.randint(-2_000, 2_000)
             jobs[position] = EarlierJob(number, timestamp, presence)
 
         cutoff = find_cutoff(jobs.values(), counter)

@@ -24,8 +24,8 @@ def truncate_segment(archive, key):
     store = open_store(str(archive))
     (chain,) = layout.chains(store.objects())
     for stored in chain.segments:
-        if any(key in one.body for one in read_object(store, chain, stored)):
-            path = archive / chain.segment(stored)
+        if any(key in segment.body for segment in read_object(store, chain, stored)):
+            path = archive / chain.segment_name(stored)
             path.write_bytes(path.read_bytes()[:-4])
 
 
@@ -37,9 +37,9 @@ def test_up_suggests_the_restore_for_a_lost_volume(tmp_path):
     assert sturdis(*map(str, (*up, "sh", "-c", script, PROGRAM))).returncode == 0
     truncate_segment(archive, b"lost")
     shutil.rmtree(data)
-    refused = sturdis(*map(str, up), "true")
-    assert error_code(refused) == "archive.moment"
-    advice = commands_in(refused.stderr)[0]
+    result = sturdis(*map(str, up), "true")
+    assert error_code(result) == "archive.moment"
+    advice = commands_in(result.stderr)[0]
     assert sturdis(*shlex.split(advice)[1:]).returncode == 0
     assert sturdis(*map(str, (*up, PROGRAM)), "cli", "exists", "lost").stdout.strip() == "0"
 
@@ -55,6 +55,6 @@ def test_data_is_not_replaced_while_damage_would_prevent_the_undo(tmp_path):
         truncate_segment(archive, b"lost")
         sturdis("archive", "verify", str(archive))
         into = ("--into", f"redis://{LOOPBACK}:{server.port}", "--replace", "--yes")
-        refused = sturdis("restore", str(archive), "--to", start, *into)
-        assert "is damaged" in refused.stderr
+        result = sturdis("restore", str(archive), "--to", start, *into)
+        assert "is damaged" in result.stderr
         assert server.call("DBSIZE") == 3

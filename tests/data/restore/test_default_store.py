@@ -11,16 +11,16 @@ pytestmark = pytest.mark.tier("embedded")
 
 
 def assert_asks_for_store(url):
-    for words in (
+    for args in (
         ("restore", "--queue", "mails", "--into", url, "--yes"),
         ("restore", "--yes", "--into", url),
         ("restore", url, "--all-queues", "--dry-run"),
         ("archive", "status", url),
         ("archive", "missing", "--target", url),
     ):
-        answer = sturdis(*words)
-        assert error_code(answer) == "archive.none", words
-        assert "pass the location that `archive run` writes to" in answer.stderr
+        result = sturdis(*args)
+        assert error_code(result) == "archive.none", args
+        assert "pass the location that `archive run` writes to" in result.stderr
 
 
 @pytest.mark.slow

@@ -42,13 +42,13 @@ def test_the_flush_that_deleted_the_jobs_is_undone(history, waiting, others, tmp
         server.call_all(history)
         wait_until_stored(server)
     expected = {"bull:mails": {"waiting": waiting}} if waiting else {}
-    answer = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run", "--json")
-    planned = json.loads(answer.stdout)
+    result = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run", "--json")
+    planned = json.loads(result.stdout)
     assert planned["jobs"] == expected
-    assert [one["deleted_jobs"] for one in planned["other_flushes"]] == others
+    assert [flush["deleted_jobs"] for flush in planned["other_flushes"]] == others
     assert restore(store, "before:flushall", tmp_path / "back").jobs == expected
-    shown = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run").stderr
-    assert f"before it, pass --to {planned['other_flushes'][-1]['position']}" in shown
+    stderr = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run").stderr
+    assert f"before it, pass --to {planned['other_flushes'][-1]['position']}" in stderr
 
 
 @pytest.mark.parametrize(

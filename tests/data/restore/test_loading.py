@@ -38,13 +38,13 @@ class Restoring:
 
         def tell(step: CopyProgress) -> None:
             if step.doing == doing and self._log.exists():
-                wait_until(lambda: "oO0OoO0OoO0Oo" in self.said(), "it has begun")
-                self.pid = int(re.findall(r"^(\d+):", self.said(), re.MULTILINE)[0])
+                wait_until(lambda: "oO0OoO0OoO0Oo" in self.read_output(), "it has begun")
+                self.pid = int(re.findall(r"^(\d+):", self.read_output(), re.MULTILINE)[0])
                 act()
 
         return run.restore(self._request, self._folder, tell)
 
-    def said(self):
+    def read_output(self):
         return self._log.read_text(errors="replace")
 
     def left_nothing(self):
@@ -75,16 +75,16 @@ def archived(tmp_path_factory):
     ],
 )
 def test_damage_found_while_loading_stops_the_server(archived, tmp_path, kind, doing, code):
-    store, place, _digest = archived
+    store, archive_dir, _digest = archived
     *_others, last = (name for name, _size in store.objects() if name.endswith(kind))
-    whole = (place / last).read_bytes()
-    (place / last).write_bytes(whole[:-1])
+    content = (archive_dir / last).read_bytes()
+    (archive_dir / last).write_bytes(content[:-1])
     restoring = Restoring(store, tmp_path / "back")
     try:
         with pytest.raises(ArchiveError) as damaged:
             restoring.run(lambda: None, doing)
     finally:
-        (place / last).write_bytes(whole)
+        (archive_dir / last).write_bytes(content)
     assert damaged.value.code == code
     assert restoring.left_nothing()
 
@@ -115,10 +115,12 @@ def test_server_that_outruns_the_download_loads_again(archived, tmp_path):
     restoring = Restoring(store, tmp_path / "back")
 
     def outpace() -> None:
-        wait_until(lambda: "EOF" in restoring.said(), "it has come to the end of what is there")
+        wait_until(
+            lambda: "EOF" in restoring.read_output(), "it has come to the end of what is there"
+        )
 
-    found = restoring.run(outpace, "fetching the snapshot")
-    assert found.keys == VALUES + 1
+    result = restoring.run(outpace, "fetching the snapshot")
+    assert result.keys == VALUES + 1
     assert restoring.pid
     with start_server(tmp_path / "back", "--appendonly", "yes", *SETTINGS) as server:
         assert digest(server) == expected

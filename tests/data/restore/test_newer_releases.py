@@ -151,8 +151,8 @@ def test_a_flush_of_queues_is_undone_beside_keys_of_any_type(row, tmp_path):
         wait_until_stored(live)
         missing = sturdis("archive", "missing", url(live), store)
         assert missing.returncode == 1, missing.stderr
-        answer = sturdis("restore", store, "--all-queues", "--into", url(live), "--yes")
-        assert answer.returncode == 0, answer.stderr
+        result = sturdis("restore", store, "--all-queues", "--into", url(live), "--yes")
+        assert result.returncode == 0, result.stderr
         assert len(expected) == 10
         assert job_states(live) == expected
 
@@ -166,11 +166,11 @@ def test_a_whole_restore_names_the_keys_that_need_a_newer_server(tmp_path):
         live.call_all([("ARSET", "draft", 0, "a"), ("RENAME", "draft", "rows"), ("DEL", "seats")])
         wait_until_stored(live)
     with start_server(tmp_path / "twin", server=REDIS_88.server) as twin:
-        for place in (url(twin), str(tmp_path / "folder")):
-            answer = sturdis("restore", store, "--to", "latest", "--into", place, "--yes")
-            assert error_code(answer) == "data.newer_server"
-            assert "store faces (module type vectorset), rows (array)\n" in answer.stderr
-            assert "redis-server=8.8" in answer.stderr
+        for destination in (url(twin), str(tmp_path / "folder")):
+            result = sturdis("restore", store, "--to", "latest", "--into", destination, "--yes")
+            assert error_code(result) == "data.newer_server"
+            assert "store faces (module type vectorset), rows (array)\n" in result.stderr
+            assert "redis-server=8.8" in result.stderr
         assert twin.call("DBSIZE") == 0
         assert not (tmp_path / "folder").exists()
         request = RestoreRequest(store, Latest(), REDIS_88.server)
@@ -184,8 +184,8 @@ def test_the_next_step_names_the_server_that_was_typed(tmp_path):
         live.call("ARSET", "seats", 0, "a")
         wait_until_stored(live)
     folder, program = tmp_path / "folder", str(REDIS_88.server)
-    answer = sturdis("restore", store, "--into", str(folder), "--server", program, "--yes")
-    assert f"up --data {folder} --server {program}\n" in answer.stdout
+    result = sturdis("restore", store, "--into", str(folder), "--server", program, "--yes")
+    assert f"up --data {folder} --server {program}\n" in result.stdout
 
 
 @needs_redis_88

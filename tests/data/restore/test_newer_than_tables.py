@@ -55,17 +55,17 @@ def running_newer(product, folder, *settings):
 @each_product
 def test_verify_doctor_and_watch_do_not_warn_about_the_version(product, tmp_path):
     with running_newer(product, tmp_path) as live, hook() as team:
-        found = {finding.check: finding for finding in verify(url(live)).findings}
+        findings = {finding.check: finding for finding in verify(url(live)).findings}
         examined = sturdis("doctor", url(live), "--json")
         watched = sturdis("watch", url(live), "--once", "--notify", team.url)
-    assert found["server.version"].seen.startswith(f"{product} 9.9.")
-    assert found["server.version"].verdict is found["server.defects"].verdict is Verdict.PASS
-    assert not [check for check, finding in found.items() if finding.verdict is Verdict.UNKNOWN]
+    assert findings["server.version"].seen.startswith(f"{product} 9.9.")
+    assert findings["server.version"].verdict is findings["server.defects"].verdict is Verdict.PASS
+    assert not [check for check, finding in findings.items() if finding.verdict is Verdict.UNKNOWN]
     assert "mails" in json.dumps(json.loads(examined.stdout))
     assert watched.returncode == 0, watched.stderr
     output = examined.stdout + watched.stdout + watched.stderr + "".join(team.bodies)
-    for words in ("server.version", "server.defects", "newer server", "upgrade Sturdis"):
-        assert words not in output
+    for fragment in ("server.version", "server.defects", "newer server", "upgrade Sturdis"):
+        assert fragment not in output
 
 
 @pytest.mark.slow
@@ -104,8 +104,8 @@ def test_a_flush_is_reported_and_its_jobs_are_restored(product, tmp_path):
         live.call("FLUSHALL")
         wait_until_stored(live)
         assert sturdis("archive", "missing", url(live), str(store)).returncode == 1
-        answer = sturdis("restore", str(store), "--all-queues", "--into", url(live), "--yes")
-        assert answer.returncode == 0, answer.stderr
+        result = sturdis("restore", str(store), "--all-queues", "--into", url(live), "--yes")
+        assert result.returncode == 0, result.stderr
         assert live.call("LLEN", "bull:mails:wait") == 30
 
 
@@ -133,9 +133,9 @@ def test_doctor_reads_a_newer_data_directory_and_up_refuses_to_downgrade(product
     (tmp_path / "live/server.log").unlink()  # `up` refuses a directory with other files
     (base,) = (tmp_path / "live").glob("appendonlydir/*.base.rdb")
     assert base.read_bytes().startswith(NEWER_FORMATS[product])
-    found = observe_files.look_into(tmp_path / "live")
-    assert not found.problems
-    assert not [note for note in found.notes if "newer" in note]
+    inspection = observe_files.look_into(tmp_path / "live")
+    assert not inspection.problems
+    assert not [note for note in inspection.notes if "newer" in note]
     older = ("--server", binaries.find_embedded(), "--port", "0", "--metrics-port", "0")
     started = sturdis("up", "--data", str(tmp_path / "live"), *older, "--", "/usr/bin/env")
     assert error_code(started) == "data.newer_server"

@@ -35,8 +35,12 @@ def histories_at(one: Chain, _offset: int) -> set[str]:
 
 def chosen(chains, wanted):
     """Return the objects that are read; what is later in the last is left out then."""
-    found = plan.select(chains, wanted, end_of, histories_at)
-    return found.chain.name, [stored.number for stored in found.segments], found.reaches_end
+    selected = plan.select(chains, wanted, end_of, histories_at)
+    return (
+        selected.chain.name,
+        [stored.number for stored in selected.segments],
+        selected.reaches_end,
+    )
 
 
 @pytest.mark.parametrize(
@@ -87,15 +91,15 @@ def test_the_last_snapshot_before_a_moment_is_used():
     ],
 )
 def test_unavailable_point_names_the_nearest(chains, wanted, nearest):
-    with pytest.raises(ArchiveError) as caught:
+    with pytest.raises(ArchiveError) as exc_info:
         plan.select(chains, wanted, end_of, histories_at)
-    assert caught.value.code == "archive.moment"
-    assert nearest in caught.value.do
+    assert exc_info.value.code == "archive.moment"
+    assert nearest in exc_info.value.do
 
 
 def test_repeated_offset_in_one_history_is_not_ambiguous():
-    again = chain("x-a", 9_000, 3)
-    assert chosen((FIRST, again), AtOffset(20)) == ("x-a", [1, 2], False)
+    later_chain = chain("x-a", 9_000, 3)
+    assert chosen((FIRST, later_chain), AtOffset(20)) == ("x-a", [1, 2], False)
 
 
 def test_points_after_a_gap_start_at_the_next_snapshot():
@@ -126,18 +130,18 @@ def test_a_time_without_a_zone_is_local():
 
 @pytest.mark.parametrize("text", ["", "yesterday", "-5", "2026-13-01", "before:noon", "1e3"])
 def test_rejects_invalid_restore_points(text):
-    with pytest.raises(UsageError) as caught:
+    with pytest.raises(UsageError) as exc_info:
         plan.parse_moment(text)
-    assert caught.value.code == "usage.moment"
+    assert exc_info.value.code == "usage.moment"
 
 
 def test_a_merged_object_serves_all_moments_in_it():
     places = [Place(n, 10 * n, 100 * n) for n in range(1, 8)]
     segments = (SegmentObject(places[0], 5), SegmentObject(places[5]))
-    one = Chain("a", (places[0], places[2]), segments)
-    assert chosen((one,), AtTime(350)) == ("a", [1], False)
-    assert chosen((one,), AtOffset(35)) == ("a", [1], False)
-    assert chosen((one,), Latest()) == ("a", [1, 6], True)
+    backup_chain = Chain("a", (places[0], places[2]), segments)
+    assert chosen((backup_chain,), AtTime(350)) == ("a", [1], False)
+    assert chosen((backup_chain,), AtOffset(35)) == ("a", [1], False)
+    assert chosen((backup_chain,), Latest()) == ("a", [1, 6], True)
 
 
 @pytest.mark.parametrize("text", ["1h30m", "90 min ago", "-1.5h", "1h 30m ago"])
@@ -165,9 +169,11 @@ def test_rejects_invalid_time_or_age(text):
 )
 def test_scratch_server_is_compatible_with_archive_and_target(archived, target, chosen):
     names = ("redis 8.0.2", "valkey 9.1.2", "redis 7.2.4", "redis 7.0.15")
-    able = [Server(one.product, one.version, "/server") for one in map(parse_release, names)]
-    found = plan.scratch_server(able, parse_release(archived), parse_release(target or ""))
-    assert str(found) == chosen
+    able = [
+        Server(release.product, release.version, "/server") for release in map(parse_release, names)
+    ]
+    selected = plan.scratch_server(able, parse_release(archived), parse_release(target or ""))
+    assert str(selected) == chosen
 
 
 NOW = "2026-12-17T00:10:00Z"
@@ -209,17 +215,17 @@ def test_parses_machine_time_formats(text, expected):
 
 
 def test_a_leading_zero_is_refused_unless_the_number_is_clearly_an_offset():
-    with pytest.raises(UsageError, match="ambiguous") as caught:
+    with pytest.raises(UsageError, match="ambiguous") as exc_info:
         plan.parse_moment("0601")
-    assert "--to 06:01. " in caught.value.do
+    assert "--to 06:01. " in exc_info.value.do
     offsets = [plan.parse_moment(text).offset for text in ("0", f"{601:015}", "3f9a:0601")]
     assert offsets == [0, 601, 601]
 
 
 def test_rejects_ambiguous_local_time():
-    with pytest.raises(UsageError) as caught:
+    with pytest.raises(UsageError) as exc_info:
         plan.parse_moment("2026-10-25 02:30 Europe/Berlin")
-    assert "Add the UTC offset" in caught.value.why
+    assert "Add the UTC offset" in exc_info.value.why
 
 
 def test_number_is_an_offset_if_archived_and_otherwise_a_time():

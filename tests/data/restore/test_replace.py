@@ -34,9 +34,9 @@ def serving(folder, *settings):
     folder.mkdir()
     with (
         start_server(folder, *SETTINGS, *settings) as server,
-        Link(Address(LOOPBACK, server.port)) as link,
+        Link(Address(LOOPBACK, server.port)) as conn,
     ):
-        yield server, link
+        yield server, conn
 
 
 @contextlib.contextmanager
@@ -58,47 +58,47 @@ def store(tmp_path):
 
 
 def test_replaces_databases_and_functions_and_can_be_undone(store, tmp_path):
-    with serving(tmp_path / "live") as (server, link), followed(server, store):
-        link.call("FUNCTION", "LOAD", LIBRARY % ("old", "old"))
-        link.call_all([("SET", "a", 1), ("SELECT", 15), ("SET", "b", 1, "EX", 9999)])
+    with serving(tmp_path / "live") as (server, conn), followed(server, store):
+        conn.call("FUNCTION", "LOAD", LIBRARY % ("old", "old"))
+        conn.call_all([("SET", "a", 1), ("SELECT", 15), ("SET", "b", 1, "EX", 9999)])
         early, point = digest(server), wait_until_stored(server)
-        link.call_all([("FUNCTION", "FLUSH"), ("FUNCTION", "LOAD", LIBRARY % ("new", "new"))])
-        link.call_all([("FLUSHALL",), ("SET", "b", 2), ("SELECT", 14), ("SET", "c", 2)])
+        conn.call_all([("FUNCTION", "FLUSH"), ("FUNCTION", "LOAD", LIBRARY % ("new", "new"))])
+        conn.call_all([("FLUSHALL",), ("SET", "b", 2), ("SELECT", 14), ("SET", "c", 2)])
         late = digest(server)
         assert replaced(server, store, point, agree=lambda _plan: False).replaced_keys == 2
         assert digest(server) == late
-        done = replaced(server, store, point)
-        assert (digest(server), link.call("FCALL", "old", 0)) == (early, 1)
-        assert len(link.call("FUNCTION", "LIST")) == 1
+        result = replaced(server, store, point)
+        assert (digest(server), conn.call("FCALL", "old", 0)) == (early, 1)
+        assert len(conn.call("FUNCTION", "LIST")) == 1
         wait_until_stored(server)
-        replaced(server, store, done.undo)
-        assert (digest(server), link.call("FCALL", "new", 0)) == (late, 1)
+        replaced(server, store, result.undo)
+        assert (digest(server), conn.call("FCALL", "new", 0)) == (late, 1)
 
 
 @pytest.mark.slow
 def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, tmp_path):
     settings = ("--maxmemory", "24mb", "--repl-backlog-size", "1mb")
-    with serving(tmp_path / "live", *settings) as (server, link), followed(server, store):
-        link.call_all([("HSET", "bull:q:meta", "version", "bullmq:6.0.0"), ("SET", "bull:q:id", 7)])
-        link.call_all([("SET", f"k{n}", os.urandom(3900)) for n in range(2500)])
-        point, told = wait_until_stored(server), []
-        link.call("SET", "newer", 1)
-        done = replaced(server, store, point, on_undo=told.append)
-        assert (done.empties_first, [done.undo]) == (True, told)
-        assert link.call("DBSIZE") == 2502
-        assert link.call("GET", "bull:q:id") == b"%d" % (7 + SPARE_IDS)
-        assert link.call("HGET", "bull:q:meta", "paused") == b"1"
+    with serving(tmp_path / "live", *settings) as (server, conn), followed(server, store):
+        conn.call_all([("HSET", "bull:q:meta", "version", "bullmq:6.0.0"), ("SET", "bull:q:id", 7)])
+        conn.call_all([("SET", f"k{n}", os.urandom(3900)) for n in range(2500)])
+        point, undo_notices = wait_until_stored(server), []
+        conn.call("SET", "newer", 1)
+        result = replaced(server, store, point, on_undo=undo_notices.append)
+        assert (result.empties_first, [result.undo]) == (True, undo_notices)
+        assert conn.call("DBSIZE") == 2502
+        assert conn.call("GET", "bull:q:id") == b"%d" % (7 + SPARE_IDS)
+        assert conn.call("HGET", "bull:q:meta", "paused") == b"1"
 
 
 def test_missing_swapdb_permission_fails_before_the_plan(store, tmp_path):
-    with serving(tmp_path / "live") as (server, link), followed(server, store):
-        link.call_all([("SET", "kept", 1), ("ACL", "SETUSER", "default", "-swapdb")])
+    with serving(tmp_path / "live") as (server, conn), followed(server, store):
+        conn.call_all([("SET", "kept", 1), ("ACL", "SETUSER", "default", "-swapdb")])
         wait_until_stored(server)
         request, plans = RestoreRequest(str(store), plan.Latest()), []
         with pytest.raises(TargetError) as refusal:
             replace_data(request, TargetRequest(f"redis://{LOOPBACK}:{server.port}"), plans.append)
         assert ("redis://USER@" in refusal.value.do, plans) == (True, [])
-        assert link.call("GET", "kept") == b"1"
+        assert conn.call("GET", "kept") == b"1"
 
 
 def test_an_interrupt_while_staging_changes_nothing(store, tmp_path):
@@ -106,10 +106,10 @@ def test_an_interrupt_while_staging_changes_nothing(store, tmp_path):
         if step.doing == "copying keys":
             raise KeyboardInterrupt
 
-    with serving(tmp_path / "live") as (server, link), followed(server, store):
-        link.call("SET", "a", 1)
+    with serving(tmp_path / "live") as (server, conn), followed(server, store):
+        conn.call("SET", "a", 1)
         point = wait_until_stored(server)
-        link.call("SET", "a", 2)
+        conn.call("SET", "a", 2)
         before = digest(server)
         with pytest.raises(KeyboardInterrupt):
             replaced(server, store, point, tell=interrupt)
@@ -117,23 +117,23 @@ def test_an_interrupt_while_staging_changes_nothing(store, tmp_path):
 
 
 def test_data_that_the_archive_lacks_is_never_replaced(store, tmp_path):
-    with serving(tmp_path / "live") as (server, link):
+    with serving(tmp_path / "live") as (server, conn):
         with followed(server, store):
-            link.call("SET", "a", 1)
+            conn.call("SET", "a", 1)
             wait_until_stored(server)
-        link.call("SET", "a", "only here")
+        conn.call("SET", "a", "only here")
         with pytest.raises(ArchiveError, match="not replaced"):
             replaced(server, store, "latest")
-        assert link.call("GET", "a") == b"only here"
+        assert conn.call("GET", "a") == b"only here"
     another = open_store((tmp_path / "another").as_uri())
-    with serving(tmp_path / "stage") as (server, link), followed(server, another):
-        link.call("SET", "of", "the stage")
+    with serving(tmp_path / "stage") as (server, conn), followed(server, another):
+        conn.call("SET", "of", "the stage")
         wait_until_stored(server)
         with pytest.raises(ArchiveError, match="not replaced"):
             replaced(server, store, "latest")
-        link.call("FLUSHALL")
+        conn.call("FLUSHALL")
         assert replaced(server, store, "latest").undo is None
-        assert link.call("GET", "a") == b"1"
+        assert conn.call("GET", "a") == b"1"
 
 
 class Lingering(TcpProxy):
@@ -147,8 +147,8 @@ class Lingering(TcpProxy):
 
 
 def test_own_lingering_connections_are_not_clients(store, tmp_path):
-    with serving(tmp_path / "live") as (server, link), followed(server, store):
-        link.call("SET", "a", 1)
+    with serving(tmp_path / "live") as (server, conn), followed(server, store):
+        conn.call("SET", "a", 1)
         wait_until_stored(server)
     with start_server(tmp_path) as target, Lingering(target.port) as proxy:
         request = RestoreRequest(str(store), plan.Latest())
@@ -160,8 +160,8 @@ def test_own_lingering_connections_are_not_clients(store, tmp_path):
 @pytest.mark.tier("mounts")
 @pytest.mark.parametrize("verb", [("restore", "--dry-run"), ("archive", "snapshot")])
 def test_a_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):
-    with serving(tmp_path / "live") as (server, link), followed(server, store):
-        link.call("SET", "a", 1)
+    with serving(tmp_path / "live") as (server, conn), followed(server, store):
+        conn.call("SET", "a", 1)
         wait_until_stored(server)
     read_only = (
         "for one in /tmp /var/tmp; do mount --rbind $one $one; mount -o remount,bind,ro $one"
@@ -169,8 +169,8 @@ def test_a_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):
     script = f'{read_only}; done; cd /proc; unset TMPDIR TEMP TMP; exec "$@"'
     inside = ("unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh")
     command = [*inside, *STURDIS, *verb, str(store)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (error_code(done), "TMPDIR" in done.stderr) == ("data.not_writable", True)
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (error_code(result), "TMPDIR" in result.stderr) == ("data.not_writable", True)
 
 
 def test_a_key_that_scan_repeats_is_no_conflict(tmp_path):

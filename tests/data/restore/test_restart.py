@@ -48,19 +48,19 @@ READS = {
 }  # fmt: skip
 
 
-def everything(link):
+def everything(conn):
     """Return the functions, and each key of each database with its value and expiry."""
-    found = {"functions": link.call("FUNCTION", "LIST", "WITHCODE")}
+    data = {"functions": conn.call("FUNCTION", "LIST", "WITHCODE")}
     for db in range(16):
-        for key in ask(link, [("SELECT", db), ("KEYS", "*")])[1]:
-            kind = link.call("TYPE", key)
-            name, *words = READS[kind]
-            value, expiry = ask(link, [(name, key, *words), ("PEXPIRETIME", key)])
+        for key in ask(conn, [("SELECT", db), ("KEYS", "*")])[1]:
+            kind = conn.call("TYPE", key)
+            name, *args = READS[kind]
+            value, expiry = ask(conn, [(name, key, *args), ("PEXPIRETIME", key)])
             if kind == b"hash":
                 value = dict(zip(value[::2], value[1::2], strict=True))
-            found[db, key] = set(value) if kind == b"set" else value, expiry
-    link.call("SELECT", 0)
-    return found
+            data[db, key] = set(value) if kind == b"set" else value, expiry
+    conn.call("SELECT", 0)
+    return data
 
 
 def as_sturdis(port):
@@ -72,36 +72,36 @@ def url(port):
     return f"redis://sturdis@{LOOPBACK}:{port}"
 
 
-def run(*words, cwd=None, **environ):
-    done = sturdis(
-        *map(str, words), env=os.environ | {"REDISCLI_AUTH": PASSWORD} | environ, cwd=cwd
+def run(*args, cwd=None, **environ):
+    result = sturdis(
+        *map(str, args), env=os.environ | {"REDISCLI_AUTH": PASSWORD} | environ, cwd=cwd
     )
-    assert done.returncode == 0, f"{words}\n{done.stdout}{done.stderr}"
-    return done.stdout
+    assert result.returncode == 0, f"{args}\n{result.stdout}{result.stderr}"
+    return result.stdout
 
 
-def stored(link):
+def stored(conn):
     """Wait until the archive has everything, and return that position."""
-    info = parse(text(link.call("INFO", "replication")))
+    info = parse(text(conn.call("INFO", "replication")))
     offset = int(info["master_repl_offset"])
-    assert status.await_stored(link, offset, PATIENCE) >= offset
+    assert status.await_stored(conn, offset, PATIENCE) >= offset
     return f"{info['master_replid'][:8]}:{offset}"
 
 
-def add_jobs(link, count, db=0):
+def add_jobs(conn, count, db=0):
     """Add jobs with BullMQ, as the user sturdis."""
     user = f"jobs{db}"
-    link.call("ACL", "SETUSER", user, "on", ">jobs", "~*", "&*", "+@all")
-    asyncio.run(add(f"redis://{user}:jobs@{LOOPBACK}:{link.address.port}/{db}", count))
+    conn.call("ACL", "SETUSER", user, "on", ">jobs", "~*", "&*", "+@all")
+    asyncio.run(add(f"redis://{user}:jobs@{LOOPBACK}:{conn.address.port}/{db}", count))
 
 
-def restore_as_in_0_1(link, jobs):
+def restore_as_in_0_1(conn, jobs):
     """Stage a queue in database 15 and swap it in, with the commands of that release."""
-    add_jobs(link, jobs, db=15)
-    ask(link, [("SELECT", 15), ("SET", swap.STAGING, "token"), ("SET", "data", LOOKALIKE)])
-    link.call("INCRBY", "bull:mails:id", SPARE_IDS)
+    add_jobs(conn, jobs, db=15)
+    ask(conn, [("SELECT", 15), ("SET", swap.STAGING, "token"), ("SET", "data", LOOKALIKE)])
+    conn.call("INCRBY", "bull:mails:id", SPARE_IDS)
     commands = [("DEL", swap.STAGING), ("SWAPDB", 0, 15), ("FLUSHDB", "ASYNC")]
-    ask(link, [("MULTI",), *commands, ("EXEC",), ("SELECT", 0)])
+    ask(conn, [("MULTI",), *commands, ("EXEC",), ("SELECT", 0)])
 
 
 def pod_of(server, shell_name, folder):
@@ -125,23 +125,23 @@ def archived(pod):
         yield
 
 
-def changes_of_queues(pod, link):
+def changes_of_queues(pod, conn):
     """Yield the name of each command that changes data, after it has run; `link()` is connected."""
     target, file = ("--target", url(pod.port)), pod.folder / "saved.jobs"
 
-    def queues(task, *words):
-        run("queues", task, *target, *words, cwd=pod.folder)
+    def queues(task, *args):
+        run("queues", task, *target, *args, cwd=pod.folder)
         return f"queues {task}"
 
-    add_jobs(link(), 9)
-    link().call("HSET", "bull:mails:meta", "version", "bullmq:6.0.0")
+    add_jobs(conn(), 9)
+    conn().call("HSET", "bull:mails:meta", "version", "bullmq:6.0.0")
     for job, state in ((1, "failed"), (2, "completed"), (3, "delayed")):
         score = 2**53 if state == "delayed" else 1
         ask(
-            link(),
+            conn(),
             [("LREM", "bull:mails:wait", 0, job), ("ZADD", f"bull:mails:{state}", score, job)],
         )
-    ask(link(), [("FUNCTION", "LOAD", LIBRARY), ("SELECT", 2), ("SET", "k", 1, "EX", 9999)])
+    ask(conn(), [("FUNCTION", "LOAD", LIBRARY), ("SELECT", 2), ("SET", "k", 1, "EX", 9999)])
     yield "BullMQ"
     yield queues("pause", "mails")
     yield queues("resume", "mails")
@@ -151,23 +151,23 @@ def changes_of_queues(pod, link):
     queues("export", "-o", file)
     yield queues("remove", "mails", "4", "--yes")
     yield queues("restore", file, "--yes")
-    link().call("DEL", "bull:mails:5")
+    conn().call("DEL", "bull:mails:5")
     yield queues("repair", "mails", "--yes")
 
 
-def changes_of_everything(pod, server, link):
+def changes_of_everything(pod, server, conn):
     """Do the same for the commands that restore or move data."""
     into = (pod.store, "--into", url(pod.port), "--yes", "--server", server)
     with archived(pod):
-        point = stored(link())
-        link().call("FLUSHDB")
-        stored(link())
+        point = stored(conn())
+        conn().call("FLUSHDB")
+        stored(conn())
         run("restore", *into, "--to", point, "--queue", "mails")
     yield "restore --queue"
     with archived(pod):
-        ask(link(), [("FUNCTION", "FLUSH"), ("SELECT", 5), ("SET", "newer", 1)])
-        said = run("restore", *into, "--to", point, "--replace")
-        stored(link())
+        ask(conn(), [("FUNCTION", "FLUSH"), ("SELECT", 5), ("SET", "newer", 1)])
+        output = run("restore", *into, "--to", point, "--replace")
+        stored(conn())
         accidents = run("archive", "log", pod.store, "--accidents")
         assert re.findall(r"FLUSHDB of database (\d+)", accidents) == ["0"], "a restore is none"
     yield "restore --replace"
@@ -176,18 +176,18 @@ def changes_of_everything(pod, server, link):
             "restore",
             *into,
             "--to",
-            re.search(r"To undo this, run:\n.* --to (\S+)", said)[1],
+            re.search(r"To undo this, run:\n.* --to (\S+)", output)[1],
             "--replace",
         )
     yield "its undo"
-    ask(link(), [("MULTI",), ("FLUSHALL",), ("FUNCTION", "FLUSH"), ("SET", "k", 2), ("EXEC",)])
+    ask(conn(), [("MULTI",), ("FLUSHALL",), ("FUNCTION", "FLUSH"), ("SET", "k", 2), ("EXEC",)])
     yield "a transaction of an administrator"
-    link().call("FLUSHALL")
-    link().close()
+    conn().call("FLUSHALL")
+    conn().close()
     run("restore", *into, "--to", point)
     yield "restore into an empty server"
-    ask(link(), [("FLUSHALL",), ("FUNCTION", "FLUSH")])
-    link().close()
+    ask(conn(), [("FLUSHALL",), ("FUNCTION", "FLUSH")])
+    conn().close()
     with own_server(pod.folder / "source", "off ~* &* +@all", server=server) as source:
         add_jobs(source, 3)
         source.close()
@@ -201,12 +201,12 @@ def changes_of_everything(pod, server, link):
 def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path):
     pod = pod_of(server, shell_name, tmp_path)
     steps = chain(
-        changes_of_queues(pod, lambda: link), changes_of_everything(pod, server, lambda: link)
+        changes_of_queues(pod, lambda: conn), changes_of_everything(pod, server, lambda: conn)
     )
     last, expected = "the first start", {"functions": ()}
     while last:
-        with running(pod) as link:
-            assert everything(link) == expected, last
+        with running(pod) as conn:
+            assert everything(conn) == expected, last
             last = next(steps, "")
             with as_sturdis(pod.port) as reader:
                 before, expected = expected, everything(reader)
@@ -219,27 +219,27 @@ def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path
 def test_loads_aof_and_archive_with_a_restore_by_release_0_1(server, shell_name, tmp_path):
     pod = pod_of(server, shell_name, tmp_path)
     with pod.archived() as notices:
-        with running(pod) as link:
+        with running(pod) as conn:
             next_of(Followed, notices)
-            ask(link, [("MULTI",), ("SET", "old", LOOKALIKE), ("SET", "flushdb", 1), ("EXEC",)])
-            restore_as_in_0_1(link, 3)
-            add_jobs(link, 2)
-            expected = everything(link)
-            stored(link)
+            ask(conn, [("MULTI",), ("SET", "old", LOOKALIKE), ("SET", "flushdb", 1), ("EXEC",)])
+            restore_as_in_0_1(conn, 3)
+            add_jobs(conn, 2)
+            expected = everything(conn)
+            stored(conn)
             run("archive", "prove", url(pod.port), pod.store, "--server", server)
         (increment,) = tmp_path.glob("data/appendonlydir/*.incr.aof")
         size = increment.stat().st_size
         shutil.move(tmp_path / "data", tmp_path / "lost")
         pod.restore()
         next_of(ServerRestored, notices)
-    with running(pod) as link:
-        link.call("DECRBY", "bull:mails:id", SPARE_IDS)
-        assert everything(link) == expected
+    with running(pod) as conn:
+        conn.call("DECRBY", "bull:mails:id", SPARE_IDS)
+        assert everything(conn) == expected
     shutil.rmtree(tmp_path / "data")
     shutil.move(tmp_path / "lost", tmp_path / "data")
     for _start in range(2):
-        with running(pod) as link:
-            assert everything(link) == expected
+        with running(pod) as conn:
+            assert everything(conn) == expected
         assert size - increment.stat().st_size == len(packed(("MULTI",)) + packed(("EXEC",)))
 
 
@@ -250,13 +250,13 @@ def own_server(folder, default, *settings, server=CHECKING.server, port=0):
     own = (*users, f">{PASSWORD}", "~*", "&*", "+@all", "--repl-diskless-sync-delay", "0")
     settings = (*own, "--appendonly", "yes", "--maxmemory", "200mb", *settings)
     with (
-        start_server(folder, *settings, ready="", server=server, port=port) as one,
-        as_sturdis(one.port) as link,
+        start_server(folder, *settings, ready="", server=server, port=port) as instance,
+        as_sturdis(instance.port) as conn,
     ):
-        wait_until(lambda: link.call("PING") == b"PONG", "its data")
-        yield link
-        one.process.terminate()
-        one.process.wait()
+        wait_until(lambda: conn.call("PING") == b"PONG", "its data")
+        yield conn
+        instance.process.terminate()
+        instance.process.wait()
 
 
 @pytest.mark.slow
@@ -291,8 +291,8 @@ def test_restore_persists_on_master_replica_and_disk_without_default_user(row, t
         assert (expected[1, b"data"], (7, b"newer") in expected) == ((LOOKALIKE, -1), False)
         wait_until(lambda: everything(replica) == expected, "the replica has it")
     for name in ("master", "replica", "folder"):
-        with serving(name) as link:
-            assert everything(link) == expected, name
+        with serving(name) as conn:
+            assert everything(conn) == expected, name
 
 
 def test_splits_only_real_transactions():
@@ -301,9 +301,9 @@ def test_splits_only_real_transactions():
     assert without_transactions(body) == b"".join(writes)
 
 
-def diagnosed(link, name):
-    found = doctor(TargetRequest(url(link.address.port), PASSWORD)).found
-    return next((one for one in found if one.id == name), None)
+def diagnosed(conn, name):
+    findings = doctor(TargetRequest(url(conn.address.port), PASSWORD)).found
+    return next((finding for finding in findings if finding.id == name), None)
 
 
 def type_advice(advice, folder, **environ):
@@ -312,34 +312,34 @@ def type_advice(advice, folder, **environ):
         run(*shlex.split(command), *agreed, cwd=folder, **environ)
 
 
-def waiting(link):
-    return ask(link, [("SELECT", 0), ("LLEN", "bull:mails:wait")])[1]
+def waiting(conn):
+    return ask(conn, [("SELECT", 0), ("LLEN", "bull:mails:wait")])[1]
 
 
 @pytest.mark.slow
 @pytest.mark.tier(CHECKING.tier)
 @pytest.mark.parametrize("has_address", [True, False], ids=["address", "deployment"])
 def test_doctor_finds_a_reverted_restore_and_advice_recovers_jobs(has_address, tmp_path):
-    with own_server(tmp_path, APPLICATION) as link:
-        restore_as_in_0_1(link, 30)
-    with own_server(tmp_path, APPLICATION) as link:
-        assert waiting(link) == 0
-        add_jobs(link, 4)  # with the ids of four restored ones
-        target = url(link.address.port)
+    with own_server(tmp_path, APPLICATION) as conn:
+        restore_as_in_0_1(conn, 30)
+    with own_server(tmp_path, APPLICATION) as conn:
+        assert waiting(conn) == 0
+        add_jobs(conn, 4)  # with the ids of four restored ones
+        target = url(conn.address.port)
         if has_address:
-            found = diagnosed(link, "restore.undone")
+            finding = diagnosed(conn, "restore.undone")
         else:
-            (found,) = transactions.diagnose(observe_server.watch_server(link.address), PLAIN)
-        assert (found.what, "30 restored jobs" in found.seen) == (
+            (finding,) = transactions.diagnose(observe_server.watch_server(conn.address), PLAIN)
+        assert (finding.what, "30 restored jobs" in finding.seen) == (
             "a restart has undone a restore", True,
         )  # fmt: skip
-        type_advice(found.do, tmp_path, STURDIS_TARGET=target)
-        assert waiting(link) == 34
-        wait_until(lambda: b"aof_rewrite_in_progress:0" in link.call("INFO"), "the rewrite")
-    with own_server(tmp_path, APPLICATION) as link:
-        assert waiting(link) == 34
+        type_advice(finding.do, tmp_path, STURDIS_TARGET=target)
+        assert waiting(conn) == 34
+        wait_until(lambda: b"aof_rewrite_in_progress:0" in conn.call("INFO"), "the rewrite")
+    with own_server(tmp_path, APPLICATION) as conn:
+        assert waiting(conn) == 34
         if has_address:  # without ACL LOG, the keys that are left in database 15 still show it
-            assert "may have" in diagnosed(link, "restore.undone").what
+            assert "may have" in diagnosed(conn, "restore.undone").what
 
 
 @pytest.mark.slow
@@ -349,30 +349,30 @@ def test_pod_that_ran_without_the_restore_keeps_its_state(shell_name, tmp_path):
     def as_in_0_1():
         return own_server(tmp_path / "data", APPLICATION, "--aof-timestamp-enabled", "yes")
 
-    with as_in_0_1() as link:
-        restore_as_in_0_1(link, 30)
-        link.call("SET", "before", "the restart")
-    with as_in_0_1() as link:
-        add_jobs(link, 4)  # loaded after the swap, they would overwrite four restored jobs
-        expected = everything(link)
-    with running(pod_of(CHECKING.server, shell_name, tmp_path)) as link:
-        assert everything(link) == expected
+    with as_in_0_1() as conn:
+        restore_as_in_0_1(conn, 30)
+        conn.call("SET", "before", "the restart")
+    with as_in_0_1() as conn:
+        add_jobs(conn, 4)  # loaded after the swap, they would overwrite four restored jobs
+        expected = everything(conn)
+    with running(pod_of(CHECKING.server, shell_name, tmp_path)) as conn:
+        assert everything(conn) == expected
 
 
 @pytest.mark.slow
 @pytest.mark.tier(CHECKING.tier)
 def test_doctor_warns_of_disabled_default_user_and_advice_recovers_jobs(tmp_path):
-    with own_server(tmp_path, "off") as link:
-        add_jobs(link, 30)
-        assert "do not restart" in diagnosed(link, "aof.skipped").what
-        port = link.address.port
-    with own_server(tmp_path, "off", port=port) as link:
-        assert waiting(link) == 0
-        add_jobs(link, 4)
-        before, _restart, after = diagnosed(link, "aof.skipped").do.partition("Restart the server")
+    with own_server(tmp_path, "off") as conn:
+        add_jobs(conn, 30)
+        assert "do not restart" in diagnosed(conn, "aof.skipped").what
+        port = conn.address.port
+    with own_server(tmp_path, "off", port=port) as conn:
+        assert waiting(conn) == 0
+        add_jobs(conn, 4)
+        before, _restart, after = diagnosed(conn, "aof.skipped").do.partition("Restart the server")
         type_advice(before, tmp_path)
-    with own_server(tmp_path, "off ~* &* +@all", port=port) as link:
+    with own_server(tmp_path, "off ~* &* +@all", port=port) as conn:
         type_advice(after, tmp_path)
-        ids = link.call("LRANGE", "bull:mails:wait", 0, -1)
+        ids = conn.call("LRANGE", "bull:mails:wait", 0, -1)
         assert sorted(map(int, ids)) == [*range(1, 31)], "4 new jobs have the ids of old ones"
-        assert diagnosed(link, "aof.skipped") is None
+        assert diagnosed(conn, "aof.skipped") is None

@@ -52,20 +52,20 @@ const connection = {{ host: '{host}', port: {port}, maxRetriesPerRequest: null }
 def bullmq(modules: str, port: int, script: str) -> str:
     """Run a script with a queue of BullMQ, and return what it prints."""
     text = PAUSES.format(host=LOOPBACK, port=port, script=script)
-    answer = subprocess.run(
+    result = subprocess.run(
         [tiers.program("node"), "-e", text],
         cwd=ROOT / modules,
         capture_output=True,
         text=True,
         check=False,
     )
-    assert answer.returncode == 0, answer.stderr
-    return answer.stdout
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def refusal(answer: subprocess.CompletedProcess[str]) -> str:
+def refusal(result: subprocess.CompletedProcess[str]) -> str:
     """Return the code of the error that ended a command behind its plan."""
-    return str(json.loads(answer.stdout)["error"]["code"])
+    return str(json.loads(result.stdout)["error"]["code"])
 
 
 LIBRARY = "#!lua name=mails\nredis.register_function('answer', function() return 42 end)"
@@ -89,7 +89,7 @@ def test_restore_to_an_earlier_point_pauses_queues(modules, store, tmp_path):
         )
         server.call("FLUSHALL")
         wait_until_stored(server)
-    with restored(store, "before:flushall", tmp_path / "back") as again:
+    with restored(store, "before:flushall", tmp_path / "back") as restored_server:
         script = """
           console.log(await queue.isPaused());
           const done = new Set();
@@ -103,7 +103,12 @@ def test_restore_to_an_earlier_point_pauses_queues(modules, store, tmp_path):
           await worker.close();
           console.log(done.size);
         """
-        assert bullmq(modules, again.port, script).split() == ["true", "true", "true", "6"]
+        assert bullmq(modules, restored_server.port, script).split() == [
+            "true",
+            "true",
+            "true",
+            "6",
+        ]
 
 
 def test_latest_restore_pauses_queues_if_writes_are_missing(store, tmp_path):
@@ -128,9 +133,9 @@ def test_refused_restore_changes_nothing(store, tmp_path):
             wait_until_stored(server)
     (tmp_path / "full").mkdir()
     (tmp_path / "full/file").write_text("mine")
-    with pytest.raises(DataError) as refused:
+    with pytest.raises(DataError) as exc_info:
         restore(store, "latest", tmp_path / "full")
-    assert refused.value.code == "data.not_empty"
+    assert exc_info.value.code == "data.not_empty"
     assert (tmp_path / "full/file").read_text() == "mine"
     *_others, last = (name for name, _size in store.objects() if name.endswith(layout.SEGMENT))
     path = tmp_path / "archive" / last
@@ -162,8 +167,8 @@ def test_up_restores_lost_data_from_its_archive(store, tmp_path):
         up.cli("set", "greeting", "again")
     with running(*arguments) as up:
         assert up.cli("get", "greeting") == "again", "data that is there is not replaced"
-    answer = sturdis("up", "--data", str(tmp_path / "other"), "--archive", str(store))
-    assert error_code(answer) == "archive.not_ours"
+    result = sturdis("up", "--data", str(tmp_path / "other"), "--archive", str(store))
+    assert error_code(result) == "archive.not_ours"
     assert not (tmp_path / "other").exists()
     with running("--data", str(tmp_path / "other")) as other:
         other.cli("set", "greeting", "of another server")
@@ -196,8 +201,8 @@ def test_up_does_not_start_empty_where_data_and_archive_are_gone(store, tmp_path
 def test_a_server_with_its_data_never_depends_on_the_archive(tmp_path):
     (tmp_path / "file").write_text("")
     away = (tmp_path / "file/archive").as_uri()
-    answer = sturdis("up", "--data", str(tmp_path / "data"), "--archive", away)
-    assert error_code(answer) == "archive.store", "it would look well, and be empty"
+    result = sturdis("up", "--data", str(tmp_path / "data"), "--archive", away)
+    assert error_code(result) == "archive.store", "it would look well, and be empty"
     with running("--data", str(tmp_path / "data")) as up:
         up.cli("set", "greeting", "hello")
     with running("--data", str(tmp_path / "data"), "--archive", away) as up:
@@ -217,17 +222,17 @@ def test_cli_shows_archive_contents(store, tmp_path):
             server.call("SET", "bull:mails:77", "1")
             server.call("FLUSHDB")
             wait_until_stored(server)
-            told = json.loads(
+            report = json.loads(
                 sturdis("archive", "status", str(store), "--target", target, "--json").stdout
             )
-            assert (told["behind"], told["problems"]) == (0, [])
-        answer = sturdis("archive", "status", str(store), "--target", target)
-        assert answer.returncode == 1
-        assert "no backup process is connected to the server" in answer.stdout
-    shown = sturdis("archive", "log", str(store), "--job", "7").stdout.splitlines()
-    assert [line.split()[2:] for line in shown] == [["SET", "bull:mails:7", "1"]]
-    answer = sturdis("archive", "log", str(store), "--command", "flushdb", "--json")
-    flushed = json.loads(answer.stdout)
+            assert (report["behind"], report["problems"]) == (0, [])
+        result = sturdis("archive", "status", str(store), "--target", target)
+        assert result.returncode == 1
+        assert "no backup process is connected to the server" in result.stdout
+    lines = sturdis("archive", "log", str(store), "--job", "7").stdout.splitlines()
+    assert [line.split()[2:] for line in lines] == [["SET", "bull:mails:7", "1"]]
+    result = sturdis("archive", "log", str(store), "--command", "flushdb", "--json")
+    flushed = json.loads(result.stdout)
     assert flushed["command"] == ["FLUSHDB"]
     seen = sturdis("restore", str(store), "--to", flushed["position"], "--dry-run")
     assert seen.stdout.startswith("2 keys will be restored")
@@ -245,8 +250,8 @@ def test_restores_into_an_idle_running_server(store, tmp_path):
         archiver.next(Followed)
         server.call_all(("HSET", f"key:{number}", "field", number) for number in range(1_000))
         server.call("SET", "passing", "1", "EX", 1_000)
-        with Link(Address(LOOPBACK, server.port, db=3)) as link:
-            link.call("SET", b"\xff\r\n", b"\0")
+        with Link(Address(LOOPBACK, server.port, db=3)) as conn:
+            conn.call("SET", b"\xff\r\n", b"\0")
         server.call("FUNCTION", "LOAD", LIBRARY)
         expected = digest(server)
         server.call("SET", NOTE_KEY, "of a move that is none of the restored server's")
@@ -263,8 +268,8 @@ def test_restores_into_an_idle_running_server(store, tmp_path):
         assert (refusal(evicts), server.call("DBSIZE")) == ("target.refused", 0)
         assert "could evict the restored data" in evicts.stdout
         server.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
-        answer = sturdis(*command, "--yes")
-        assert answer.returncode == 0, answer
+        result = sturdis(*command, "--yes")
+        assert result.returncode == 0, result
         assert digest(server) == expected
         assert server.call("FCALL", "answer", 0) == 42
         assert refusal(sturdis(*command, "--yes")) == "target.in_use"
@@ -289,10 +294,10 @@ def test_failed_restore_keeps_keys_changed_by_other_clients(store, tmp_path):
 
         request = run.RestoreRequest(str(store), plan.Latest())
         target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
-        with pytest.raises(TargetError) as refused:
+        with pytest.raises(TargetError) as exc_info:
             run.restore_into(request, target, lambda _found: None, interfere)
-        assert refused.value.code == "target.in_use"
-        assert "others may have changed them: 1" in refused.value.why
+        assert exc_info.value.code == "target.in_use"
+        assert "others may have changed them: 1" in exc_info.value.why
         assert server.call("KEYS", "*") == (theirs[0].encode(),)
 
 
@@ -323,10 +328,10 @@ def test_aborted_restore_leaves_nothing(store, tmp_path):
             if step.doing == "copying keys":
                 server.call("CONFIG", "SET", "maxmemory", 1)
 
-        with pytest.raises(TargetError) as refused:
+        with pytest.raises(TargetError) as exc_info:
             run.restore_into(request, target, lambda _found: None, fill)
-        assert "OOM" in refused.value.why
-        assert "is removed again" in refused.value.why
+        assert "OOM" in exc_info.value.why
+        assert "is removed again" in exc_info.value.why
         assert server.call("DBSIZE") == 0
 
 
@@ -340,8 +345,8 @@ def test_an_older_server_gets_the_keys_by_value(store, tmp_path):
     (older,) = (row.server for row in matrix.ROWS if str(row) == "redis-7.0")
     with start_server(tmp_path / "older", *SETTINGS, server=older) as server:
         target = f"redis://{LOOPBACK}:{server.port}"
-        answer = sturdis("restore", str(store), "--into", target, "--yes", "--json")
-        assert answer.returncode == 0, answer.stderr
+        result = sturdis("restore", str(store), "--into", target, "--yes", "--json")
+        assert result.returncode == 0, result.stderr
         assert server.call("GET", "a") == b"1"
 
 
@@ -363,15 +368,15 @@ def test_writes_are_archived_after_a_bucket_outage(tmp_path):
             assert archiver.next(Recovered)
             wait_until_stored(server)
             expected = digest(server)
-        with restored(store, "latest", tmp_path / "back") as again:
-            assert digest(again) == expected
+        with restored(store, "latest", tmp_path / "back") as restored_server:
+            assert digest(restored_server) == expected
 
 
 def test_a_server_that_allows_no_replicas_is_refused(store, tmp_path):
     def refusal(target):
-        with pytest.raises(SturdisError) as caught:
+        with pytest.raises(SturdisError) as exc_info:
             archive_run.run(target, str(store), print, threading.Event())
-        return caught.value.code
+        return exc_info.value.code
 
     with start_server(tmp_path / "live", *SETTINGS, "--rename-command", "PSYNC", "") as server:
         target = f"redis://{LOOPBACK}:{server.port}"

@@ -55,6 +55,6 @@ def test_the_server_is_emptied_first_only_if_both_do_not_fit(live, maxmemory, em
     [(contents({0}), 1, "0 unused"), (contents({20}), 16, "20"), (contents({0}, 101), 16, "100")],
 )
 def test_rejects_data_that_does_not_fit(restored, databases, said):
-    with pytest.raises(TargetError) as refused:
+    with pytest.raises(TargetError) as exc_info:
         swap.plan(contents({0}), restored, databases, 100, "server")
-    assert said in refused.value.why
+    assert said in exc_info.value.why

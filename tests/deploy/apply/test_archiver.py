@@ -17,7 +17,7 @@ REFUSED = unavailable("s3://jobs/redis", "NoSuchBucket: it does not exist")
 
 
 @pytest.fixture
-def said(capsys):
+def format_log(capsys):
     """Return a function that gives what an archiver prints of some notices."""
 
     def text(*notices):
@@ -29,31 +29,31 @@ def said(capsys):
     return text
 
 
-def test_reports_rejected_store_until_it_works(said):
+def test_reports_rejected_store_until_it_works(format_log):
     behind = Interrupted(REFUSED.what, REFUSED.why)
     assert not judge(SPEC, pod(SPEC), "", COMMANDS).is_known
     of_older_image = f"archive: falls behind, and tries again: {REFUSED.what}\n   why: denied\n"
     assert judge(SPEC, pod(SPEC), of_older_image, COMMANDS).trouble.why == "denied"
-    found = judge(SPEC, pod(SPEC), said(behind), COMMANDS)
-    assert found.trouble
-    assert (found.trouble.what, found.trouble.why) == (REFUSED.what, REFUSED.why)
+    result = judge(SPEC, pod(SPEC), format_log(behind), COMMANDS)
+    assert result.trouble
+    assert (result.trouble.what, result.trouble.why) == (REFUSED.what, REFUSED.why)
     for later in (SnapshotBegun("redis 8.0.2", 0), Recovered(5.0)):
-        found = judge(SPEC, pod(SPEC), said(behind, later), COMMANDS)
-        assert (found.trouble is None) == isinstance(later, Recovered)
+        result = judge(SPEC, pod(SPEC), format_log(behind, later), COMMANDS)
+        assert (result.trouble is None) == isinstance(later, Recovered)
 
 
-def test_archiver_waiting_for_its_server_is_healthy(said):
+def test_archiver_waiting_for_its_server_is_healthy(format_log):
     waits = Interrupted("nothing accepts connections at redis://redis-0:6379", "refused")
-    found = judge(SPEC, pod(SPEC), said(waits), COMMANDS)
-    assert (found.is_known, found.trouble) == (True, None)
+    result = judge(SPEC, pod(SPEC), format_log(waits), COMMANDS)
+    assert (result.is_known, result.trouble) == (True, None)
 
 
 def test_reports_missing_secret():
-    found = pod(SPEC, ready=False)
+    unready_pod = pod(SPEC, ready=False)
     waiting = {"reason": "CreateContainerConfigError", "message": 'secret "bucket" not found'}
-    found["status"]["containerStatuses"] = [
+    unready_pod["status"]["containerStatuses"] = [
         {"name": "archive", "image": "s:1", "ready": False, "state": {"waiting": waiting}}
     ]
-    trouble = judge(SPEC, found, "", COMMANDS).trouble
+    trouble = judge(SPEC, unready_pod, "", COMMANDS).trouble
     assert trouble
     assert "Secret bucket" in trouble.do

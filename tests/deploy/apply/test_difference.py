@@ -24,8 +24,8 @@ OBJECT = st.builds(
 
 
 def shown(before: object, after: object, path: str = "spec") -> list[str]:
-    made = [{"metadata": {}, path: value} for value in (before, after)]
-    return [str(change) for change in readable_differences(*made)]
+    manifests = [{"metadata": {}, path: value} for value in (before, after)]
+    return [str(change) for change in readable_differences(*manifests)]
 
 
 @pytest.mark.slow
@@ -53,9 +53,9 @@ def test_shows_changed_lines_of_a_text():
 
 def test_long_text_is_truncated_with_a_count():
     after = "".join(f"{number}\n" for number in range(50))
-    (told,) = shown({"a": "\n"}, {"a": after}, "data")
-    assert told.endswith("more lines")
-    assert len(told.splitlines()) < 20
+    (diff,) = shown({"a": "\n"}, {"a": after}, "data")
+    assert diff.endswith("more lines")
+    assert len(diff.splitlines()) < 20
 
 
 @pytest.mark.parametrize("filler", ["--save 60 1 " * 20, "x" * 200])
@@ -148,15 +148,15 @@ OURS = {
 
 
 def test_hides_foreign_arguments_variables_and_texts():
-    told = "\n".join(map(str, readable_differences(FOREIGN, OURS, foreign=True)))
-    assert SECRET not in told
-    assert "6379" not in told
-    assert OF_OTHERS in told
-    assert "  + port 6380" in told
+    diff = "\n".join(map(str, readable_differences(FOREIGN, OURS, foreign=True)))
+    assert SECRET not in diff
+    assert "6379" not in diff
+    assert OF_OTHERS in diff
+    assert "  + port 6380" in diff
     containers = "spec.template.spec.containers"
-    assert f"{containers}[redis].image: redis:7.0 → redis:8.0" in told
-    assert f"{containers}[redis].env[REDIS_ADDR].value: {OF_OTHERS} → redis://localhost" in told
-    assert f"{containers}[other]: {{name: other, image: exporter:1, args: […], " in told
+    assert f"{containers}[redis].image: redis:7.0 → redis:8.0" in diff
+    assert f"{containers}[redis].env[REDIS_ADDR].value: {OF_OTHERS} → redis://localhost" in diff
+    assert f"{containers}[other]: {{name: other, image: exporter:1, args: […], " in diff
 
 
 @given(
@@ -173,7 +173,7 @@ def test_hides_foreign_config_map_contents(secret, other, keys):
     ["requirepass x", "  user default on >x", "rename-command CONFIG x", "a redis://:x@host:1"],
 )
 def test_shows_our_values_except_possible_passwords(line):
-    (told,) = shown({"a": f"port 1\n{line}\n"}, {"a": "port 2\n"}, "data")
-    assert "- port 1" in told
-    assert HIDDEN in told
-    assert line not in told
+    (diff,) = shown({"a": f"port 1\n{line}\n"}, {"a": "port 2\n"}, "data")
+    assert "- port 1" in diff
+    assert HIDDEN in diff
+    assert line not in diff

@@ -37,17 +37,17 @@ FOREIGN = {"by": "kubectl-client-side-apply", "operation": "Update"}
 
 
 def refusal(spec: Spec, facts: Facts, *, adopt: bool = False) -> ClusterError:
-    with pytest.raises(ClusterError) as caught:
+    with pytest.raises(ClusterError) as exc_info:
         objections.refuse(spec, facts, adopt=adopt)
-    return caught.value
+    return exc_info.value
 
 
 def changed(facts: Facts, ref: Ref, change: Callable[[Manifest], Any]) -> Facts:
     """Return a copy of `facts` with one object modified."""
     live = copy.deepcopy(dict(facts.live))
-    found = live[ref]
-    assert found is not None
-    change(found)
+    manifest = live[ref]
+    assert manifest is not None
+    change(manifest)
     return replace(facts, live=live)
 
 
@@ -62,29 +62,29 @@ def test_rejects_api_server_that_would_drop_fields(version, taken):
     if taken:
         rights.refuse_old(version)
         return
-    with pytest.raises(ClusterError, match=r"1\.26") as caught:
+    with pytest.raises(ClusterError, match=r"1\.26") as exc_info:
         rights.refuse_old(version)
-    assert caught.value.code == "cluster.too_old"
-    assert "1.27" in caught.value.do
+    assert exc_info.value.code == "cluster.too_old"
+    assert "1.27" in exc_info.value.do
 
 
 def test_every_missing_right_is_named_with_verb_and_kind():
     missing = [Right("patch", STATEFUL_SET, "redis"), Right("create", NAMESPACE, "")]
     with pytest.raises(
         ClusterError, match=r"do not have permission to patch statefulsets\.apps in"
-    ) as told:
+    ) as exc_info:
         rights.refuse_unallowed(missing, COMMANDS)
-    assert told.value.code == "cluster.forbidden"
-    assert "create namespaces" in told.value.why
+    assert exc_info.value.code == "cluster.forbidden"
+    assert "create namespaces" in exc_info.value.why
     rights.refuse_unallowed([], COMMANDS)
 
 
 def test_requests_only_needed_permissions():
-    fresh = {str(one) for one in required_rights(SPEC, nothing(SPEC))}
+    fresh = {str(permission) for permission in required_rights(SPEC, nothing(SPEC))}
     assert {"create namespaces", "create statefulsets.apps in namespace redis"} <= fresh
-    again = {str(one) for one in required_rights(SPEC, running(SPEC))}
-    assert not any(one.startswith("create") for one in again)
-    assert "patch statefulsets.apps in namespace redis" in again
+    on_update = {str(permission) for permission in required_rights(SPEC, running(SPEC))}
+    assert not any(permission.startswith("create") for permission in on_update)
+    assert "patch statefulsets.apps in namespace redis" in on_update
     assert Right("get", STORAGE_CLASS, "") in optional_rights(SPEC)
 
 
@@ -102,7 +102,7 @@ def test_warns_of_a_helm_release():
 
     facts = changed(running(SPEC, **FOREIGN), SET, release)
     assert "Helm, release cache" in refusal(SPEC, facts).why
-    assert any("cache" in one for one in takeover.takeover_warnings(SPEC, facts))
+    assert any("cache" in warning for warning in takeover.takeover_warnings(SPEC, facts))
 
 
 @pytest.mark.parametrize("adopt", [True, False])
@@ -118,7 +118,9 @@ def test_warns_of_a_helm_release():
 def test_always_rejects_objects_managed_by_gitops(adopt, change, keeper):
     facts = running(SPEC, applications=frozenset({"cache"}))
     error = refusal(
-        SPEC, changed(facts, CLIENTS, lambda found: found["metadata"].update(change)), adopt=adopt
+        SPEC,
+        changed(facts, CLIENTS, lambda manifest: manifest["metadata"].update(change)),
+        adopt=adopt,
     )
     assert error.code == "cluster.gitops"
     assert keeper in error.why
@@ -127,23 +129,25 @@ def test_always_rejects_objects_managed_by_gitops(adopt, change, keeper):
 
 def test_label_without_an_application_is_not_argo_cd():
     labels = {"labels": {"app.kubernetes.io/instance": "cache"}}
-    facts = changed(running(SPEC), CLIENTS, lambda found: found["metadata"].update(labels))
+    facts = changed(running(SPEC), CLIENTS, lambda manifest: manifest["metadata"].update(labels))
     objections.refuse(SPEC, facts, adopt=False)
 
 
 def test_never_adopts_objects_of_an_operator():
     owner = {"ownerReferences": [{"kind": "RedisReplication", "name": "cache", "controller": True}]}
-    facts = changed(running(SPEC, **FOREIGN), SET, lambda found: found["metadata"].update(owner))
+    facts = changed(
+        running(SPEC, **FOREIGN), SET, lambda manifest: manifest["metadata"].update(owner)
+    )
     error = refusal(SPEC, facts, adopt=True)
     assert error.code == "cluster.foreign"
     assert "redisreplication/cache --cascade=orphan" in error.do
 
 
 def test_smaller_claim_suggests_grow():
-    wanted = Spec(storage=Storage(size="20Gi"))
-    error = refusal(wanted, running(SPEC))
+    desired = Spec(storage=Storage(size="20Gi"))
+    error = refusal(desired, running(SPEC))
     assert (error.code, "sturdis grow" in error.do) == ("cluster.claim", True)
-    of_others = refusal(wanted, running(SPEC, **FOREIGN), adopt=True)
+    of_others = refusal(desired, running(SPEC, **FOREIGN), adopt=True)
     assert f"{KUBECTL} patch pvc data-redis-0" in of_others.do
     assert '"storage":"20Gi"' in of_others.do
 
@@ -214,8 +218,8 @@ def test_advice_for_an_incomplete_secret_touches_only_the_missing_keys(keys):
 
 
 def test_accepts_complete_or_unreadable_secret():
-    whole = frozenset({"password", "exporter-password", "sturdis-password", "more"})
-    for keys in (whole, Unseen("forbidden")):
+    all_keys = frozenset({"password", "exporter-password", "sturdis-password", "more"})
+    for keys in (all_keys, Unseen("forbidden")):
         objections.refuse(SECURED, nothing(SECURED, secret_keys=keys), adopt=False)
 
 
@@ -272,8 +276,8 @@ def _template(found: Manifest, name: str) -> None:
     found["spec"]["volumeClaimTemplates"][0]["metadata"]["name"] = name
 
 
-def _arguments(found: Manifest, *words: str) -> None:
-    found["spec"]["template"]["spec"]["containers"][0]["args"] = list(words)
+def _arguments(found: Manifest, *args: str) -> None:
+    found["spec"]["template"]["spec"]["containers"][0]["args"] = list(args)
 
 
 def _mount(found: Manifest, **more: str) -> None:
@@ -288,12 +292,12 @@ def _rename_volume(found: Manifest, name: str) -> None:
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda found: _rename_volume(found, "redis-data"), "redis-data-redis-0"),
-        (lambda found: found["spec"].update(volumeClaimTemplates=[]), "not in a PVC"),
-        (lambda found: found["spec"].update(replicas=3), "3 replicas"),
-        (lambda found: _arguments(found, "--dir", "/data/redis"), "--dir /data/redis"),
-        (lambda found: _arguments(found, "--appenddirname", "aof"), "--appenddirname aof"),
-        (lambda found: _mount(found, subPath="redis"), "in the subdirectory redis"),
+        (lambda manifest: _rename_volume(manifest, "redis-data"), "redis-data-redis-0"),
+        (lambda manifest: manifest["spec"].update(volumeClaimTemplates=[]), "not in a PVC"),
+        (lambda manifest: manifest["spec"].update(replicas=3), "3 replicas"),
+        (lambda manifest: _arguments(manifest, "--dir", "/data/redis"), "--dir /data/redis"),
+        (lambda manifest: _arguments(manifest, "--appenddirname", "aof"), "--appenddirname aof"),
+        (lambda manifest: _mount(manifest, subPath="redis"), "in the subdirectory redis"),
     ],
 )
 def test_does_not_adopt_statefulset_with_data_elsewhere(change, said):
@@ -306,12 +310,12 @@ def test_does_not_adopt_statefulset_with_data_elsewhere(change, said):
     "words", [("--dir", "/data"), ("--dir", "/data/"), ("--appendonly", "yes")]
 )
 def test_adopts_statefulset_with_matching_data_path(words):
-    facts = foreign_set(lambda found: _arguments(found, *words))
+    facts = foreign_set(lambda manifest: _arguments(manifest, *words))
     objections.refuse(SPEC, facts, adopt=True)
 
 
 def test_warns_when_adoption_removes_the_password():
-    facts = foreign_set(lambda found: _arguments(found, "--requirepass", "hunter2"))
+    facts = foreign_set(lambda manifest: _arguments(manifest, "--requirepass", "hunter2"))
     (warning,) = takeover.takeover_warnings(SPEC, facts)
     assert "password" in warning
     assert "hunter2" not in warning
@@ -323,7 +327,7 @@ def test_reports_every_foreign_object():
     facts = changed(
         running(SPEC),
         Ref(CONFIG_MAP, "redis-config", "redis"),
-        lambda found: found["metadata"].update(managedFields=[]),
+        lambda manifest: manifest["metadata"].update(managedFields=[]),
     )
     assert "configmap/redis-config (managed by someone)" in refusal(SPEC, facts).why
 

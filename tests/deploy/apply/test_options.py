@@ -13,9 +13,9 @@ NOWHERE = {"KUBECONFIG": "/nonexistent/config"}
 @pytest.mark.parametrize("verb", ["apply", "grow"])
 @pytest.mark.parametrize("seconds", ["nan", "inf", "-inf", "-1", "soon"])
 def test_rejects_invalid_wait_time(verb, seconds):
-    answer = sturdis(verb, f"--wait={seconds}", env=os.environ | NOWHERE)
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert "--wait" in answer.stderr
+    result = sturdis(verb, f"--wait={seconds}", env=os.environ | NOWHERE)
+    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert "--wait" in result.stderr
 
 
 @pytest.mark.parametrize("verb", ["apply", "grow"])
@@ -28,6 +28,6 @@ def test_suggestions_include_spec_and_context(verb, tmp_path):
         "users: [{name: nobody, user: {token: x}}]\n"
         "contexts: [{name: gone, context: {cluster: gone, user: nobody}}]\n"
     )
-    answer = sturdis(verb, "--context", "gone", env={**os.environ, "KUBECONFIG": str(config)})
-    assert error_code(answer) == "cluster.unreachable"
-    assert "kubectl --context gone cluster-info" in answer.stderr
+    result = sturdis(verb, "--context", "gone", env={**os.environ, "KUBECONFIG": str(config)})
+    assert error_code(result) == "cluster.unreachable"
+    assert "kubectl --context gone cluster-info" in result.stderr

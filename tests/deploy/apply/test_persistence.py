@@ -31,23 +31,23 @@ WHOLE = (
 )
 
 
-def by_hand(*words: str) -> Manifest:
+def by_hand(*args: str) -> Manifest:
     """Give a pod of a server that others started with these arguments."""
-    made = pod(SPEC)
-    server = made["spec"]["containers"][0]
-    server |= {"command": ["redis-server"], "args": list(words)}
-    return made
+    manifest = pod(SPEC)
+    server = manifest["spec"]["containers"][0]
+    server |= {"command": ["redis-server"], "args": list(args)}
+    return manifest
 
 
-def facts(told: Persistence | Unseen | None, *words: str, **other: Any) -> Facts:
-    given = {"pod": by_hand(*words), "persistence": told} | other
+def facts(settings: Persistence | Unseen | None, *args: str, **other: Any) -> Facts:
+    given = {"pod": by_hand(*args), "persistence": settings} | other
     return running(SPEC, by="kubectl", operation="Update", **given)
 
 
 def refusal(found: Facts, *, adopt: bool = True) -> ClusterError:
-    with pytest.raises(ClusterError) as caught:
+    with pytest.raises(ClusterError) as exc_info:
         objections.refuse(SPEC, found, adopt=adopt)
-    return caught.value
+    return exc_info.value
 
 
 def test_adopts_server_with_intact_aof_without_warning():
@@ -75,9 +75,9 @@ def test_adopts_server_with_intact_aof_without_warning():
 )
 def test_does_not_adopt_unloadable_data(before, after, said, do):
     assert WHOLE.count(before) == 1
-    told = parse(WHOLE.replace(before, after))
-    for found in (facts(told), facts(told, "--appendonly", "yes")):
-        error = refusal(found)
+    settings = parse(WHOLE.replace(before, after))
+    for cluster_facts in (facts(settings), facts(settings, "--appendonly", "yes")):
+        error = refusal(cluster_facts)
         assert error.code == "cluster.claim"
         assert said in error.why
         assert do in error.do
@@ -101,36 +101,36 @@ def test_does_not_adopt_server_of_unknown_persistence(told, words):
     "words", [("--appendonly", "yes"), ("-c", "redis-server --appendonly yes --port 6379")]
 )
 def test_unreachable_server_is_judged_by_its_arguments_with_a_warning(words):
-    found = facts(Unseen("you may not create pods/exec"), *words)
-    objections.refuse(SPEC, found, adopt=True)
-    (warning,) = takeover.persistence_warnings(SPEC, found)
+    cluster_facts = facts(Unseen("you may not create pods/exec"), *words)
+    objections.refuse(SPEC, cluster_facts, adopt=True)
+    (warning,) = takeover.persistence_warnings(SPEC, cluster_facts)
     assert "pods/exec" in warning
 
 
 @pytest.mark.parametrize("is_asked", [True, False])
 def test_legacy_aof_must_be_converted_first(is_asked):
-    told = parse(WHOLE.replace("redis_version:7.2.4", "redis_version:6.2.14"))
-    found = facts(told if is_asked else Unseen("no"), "--appendonly", "yes")
+    settings = parse(WHOLE.replace("redis_version:7.2.4", "redis_version:6.2.14"))
+    cluster_facts = facts(settings if is_asked else Unseen("no"), "--appendonly", "yes")
     if not is_asked:
-        assert found.pod is not None
-        found.pod["spec"]["containers"][0]["image"] = "redis:6.2-alpine"
-    error = refusal(found)
+        assert cluster_facts.pod is not None
+        cluster_facts.pod["spec"]["containers"][0]["image"] = "redis:6.2-alpine"
+    error = refusal(cluster_facts)
     assert error.code == "cluster.claim"
     assert "older than 7.0" in error.why
     assert "set image statefulset/redis redis=redis:7.0" in error.do
 
 
 def test_authentication_error_is_not_an_answer():
-    told = parse("NOAUTH Authentication required.\n\nconfig-dir:\n")
-    assert isinstance(told, Unseen)
-    assert "NOAUTH" in told.reason
+    settings = parse("NOAUTH Authentication required.\n\nconfig-dir:\n")
+    assert isinstance(settings, Unseen)
+    assert "NOAUTH" in settings.reason
 
 
 def test_hidden_settings_do_not_block_adoption():
-    told = parse(WHOLE.replace(FILES, "config-dir:\nconfig-appendfilename:\n"))
-    assert isinstance(told, Persistence)
-    assert told.settings == {}
-    objections.refuse(SPEC, facts(told), adopt=True)
+    settings = parse(WHOLE.replace(FILES, "config-dir:\nconfig-appendfilename:\n"))
+    assert isinstance(settings, Persistence)
+    assert settings.settings == {}
+    objections.refuse(SPEC, facts(settings), adopt=True)
 
 
 def test_statefulset_without_pod_or_claim_has_no_data_to_lose():
@@ -138,12 +138,12 @@ def test_statefulset_without_pod_or_claim_has_no_data_to_lose():
 
 
 def test_scaled_down_foreign_statefulset_is_not_adopted_unchecked():
-    found = facts(None, pod=None)
-    live = copy.deepcopy(dict(found.live))
+    cluster_facts = facts(None, pod=None)
+    live = copy.deepcopy(dict(cluster_facts.live))
     stateful_set = live[Ref(STATEFUL_SET, "redis", "redis")]
     assert stateful_set is not None
     stateful_set["spec"]["template"]["spec"]["containers"][0]["command"] = ["redis-server"]
-    assert refusal(replace(found, live=live)).code == "cluster.claim"
+    assert refusal(replace(cluster_facts, live=live)).code == "cluster.claim"
 
 
 def test_our_own_server_need_not_be_asked():
@@ -194,8 +194,8 @@ def test_does_not_adopt_service_of_other_pods(others, said):
 
 
 def test_does_not_adopt_service_with_manual_endpoints():
-    found = _service(facts(parse(WHOLE)), lambda spec: spec.pop("selector"))
-    assert "managed manually" in refusal(found).why
+    cluster_facts = _service(facts(parse(WHOLE)), lambda spec: spec.pop("selector"))
+    assert "managed manually" in refusal(cluster_facts).why
 
 
 def test_accepts_own_service_and_one_without_other_endpoints():

@@ -35,7 +35,7 @@ def actions(steps: tuple[Step, ...]) -> dict[Ref, Action]:
 
 def test_empty_cluster_creates_everything_in_file_order():
     steps = planned(SPEC, nothing(SPEC))
-    assert [step.ref for step in steps] == [ref_of(one) for one in rendered(SPEC)]
+    assert [step.ref for step in steps] == [ref_of(manifest) for manifest in rendered(SPEC)]
     assert {step.action for step in steps} == {Action.CREATE}
 
 
@@ -45,8 +45,8 @@ def test_matching_cluster_needs_no_change():
 
 
 def test_spec_change_touches_only_affected_objects():
-    wanted = Spec(memory=Memory(limit="2Gi"))
-    steps = planned(wanted, running(SPEC))
+    desired = Spec(memory=Memory(limit="2Gi"))
+    steps = planned(desired, running(SPEC))
     changed = {str(step.ref) for step in steps if step.action is Action.CHANGE}
     assert {"statefulset/redis", "configmap/redis-config"} <= changed
     assert "service/redis" not in changed
@@ -58,7 +58,7 @@ def test_spec_change_touches_only_affected_objects():
 
 def test_unsupported_kinds_are_skipped_with_a_note():
     facts = nothing(SPEC, unserved=frozenset({SERVICE_MONITOR}))
-    (skipped,) = (one for one in planned(SPEC, facts) if one.action is Action.SKIP)
+    (skipped,) = (step for step in planned(SPEC, facts) if step.action is Action.SKIP)
     assert skipped.ref.kind == SERVICE_MONITOR
     assert "ServiceMonitor" in skipped.note
 
@@ -75,9 +75,9 @@ def test_unreadable_namespace_is_assumed_to_exist():
 
 
 def test_new_claim_template_recreates_statefulset_and_keeps_the_pod():
-    wanted = Spec(storage=Storage(size="20Gi"))
+    desired = Spec(storage=Storage(size="20Gi"))
     facts = running(SPEC)
-    (step,) = (one for one in planned(wanted, facts) if one.ref == SET)
+    (step,) = (step for step in planned(desired, facts) if step.ref == SET)
     assert step.action is Action.RECREATE
     assert step.uid == "uid-of-redis"
     assert "volumeClaimTemplates" in step.note
@@ -88,7 +88,7 @@ def test_recreates_terminating_statefulset():
     facts = running(SPEC)
     live = copy.deepcopy(dict(facts.live))
     live[SET]["metadata"] |= {"deletionTimestamp": "2026-11-25T12:00:00Z", "finalizers": ["orphan"]}  # type: ignore[index]
-    (step,) = (one for one in planned(SPEC, replace(facts, live=live)) if one.ref == SET)
+    (step,) = (step for step in planned(SPEC, replace(facts, live=live)) if step.ref == SET)
     assert step.action is Action.RECREATE
 
 
@@ -99,25 +99,29 @@ def test_server_defaults_do_not_recreate_the_statefulset():
     live["spec"]["podManagementPolicy"] = "OrderedReady"
     template = live["spec"]["volumeClaimTemplates"][0]
     template |= {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "status": {"phase": "P"}}
-    (wanted,) = (one for one in rendered(SPEC) if one["kind"] == "StatefulSet")
-    del wanted["spec"]["podManagementPolicy"]
-    assert plan.immutable_changes(wanted, live) == []
+    (desired,) = (manifest for manifest in rendered(SPEC) if manifest["kind"] == "StatefulSet")
+    del desired["spec"]["podManagementPolicy"]
+    assert plan.immutable_changes(desired, live) == []
 
 
 @pytest.mark.parametrize("storage", [Storage(storage_class=None), Storage(existing_claim="jobs")])
 def test_changed_volume_source_recreates_the_statefulset(storage):
-    (live,) = (one for one in rendered(SPEC) if one["kind"] == "StatefulSet")
-    (wanted,) = (one for one in rendered(Spec(storage=storage)) if one["kind"] == "StatefulSet")
-    assert plan.immutable_changes(wanted, live) == ["volumeClaimTemplates"]
-    assert plan.immutable_changes(live, wanted) == ["volumeClaimTemplates"]
+    (live,) = (manifest for manifest in rendered(SPEC) if manifest["kind"] == "StatefulSet")
+    (desired,) = (
+        manifest
+        for manifest in rendered(Spec(storage=storage))
+        if manifest["kind"] == "StatefulSet"
+    )
+    assert plan.immutable_changes(desired, live) == ["volumeClaimTemplates"]
+    assert plan.immutable_changes(live, desired) == ["volumeClaimTemplates"]
 
 
 @pytest.mark.parametrize("field", ["selector", "serviceName"])
 def test_names_every_immutable_field(field):
-    (wanted,) = (one for one in rendered(SPEC) if one["kind"] == "StatefulSet")
-    live = alive(wanted)
+    (desired,) = (manifest for manifest in rendered(SPEC) if manifest["kind"] == "StatefulSet")
+    live = alive(desired)
     live["spec"][field] = {"matchLabels": {"app": "redis"}} if field == "selector" else "redis"
-    assert plan.immutable_changes(wanted, live) == [field]
+    assert plan.immutable_changes(desired, live) == [field]
 
 
 def test_adoption_labels_the_pod_first_and_recreates_the_statefulset():
@@ -152,8 +156,8 @@ def test_recreates_headless_service_with_a_cluster_ip():
 
 def test_replaces_unready_pod_when_the_statefulset_is_fixed():
     broken = running(SPEC, pod=pod(SPEC, ready=False))
-    wanted = msgspec.structs.replace(SPEC, memory=Memory(limit="2Gi"))
-    last = planned(wanted, broken)[-1]
+    desired = msgspec.structs.replace(SPEC, memory=Memory(limit="2Gi"))
+    last = planned(desired, broken)[-1]
     assert (last.ref.kind, last.action, last.uid) == (POD, Action.REPLACE, "uid-of-pod")
 
 
@@ -177,19 +181,21 @@ def test_terminating_pod_is_not_replaced_again():
 
 def test_notes_ownership_only_change():
     facts = running(SPEC, by="kubectl", operation="Apply")
-    (step,) = (one for one in planned(SPEC, facts, adopt=True) if one.ref == CLIENTS)
+    (step,) = (step for step in planned(SPEC, facts, adopt=True) if step.ref == CLIENTS)
     assert step.action is Action.CHANGE
     assert not step.changes
     assert step.note
 
 
 def test_requests_permissions_to_delete_and_label():
-    wanted = Spec(storage=Storage(size="20Gi"), memory=Memory(limit="2Gi"))
-    steps = planned(wanted, running(SPEC, pod=pod(SPEC, ready=False)))
+    desired = Spec(storage=Storage(size="20Gi"), memory=Memory(limit="2Gi"))
+    steps = planned(desired, running(SPEC, pod=pod(SPEC, ready=False)))
     assert {"delete statefulsets.apps in namespace redis", "delete pods in namespace redis"} <= {
-        str(one) for one in plan.rights(steps)
+        str(permission) for permission in plan.rights(steps)
     }
-    assert "watch statefulsets.apps in namespace redis" in {str(one) for one in plan.rights(steps)}
+    assert "watch statefulsets.apps in namespace redis" in {
+        str(permission) for permission in plan.rights(steps)
+    }
 
 
 def refused(code: str, why: str = "because") -> ClusterError:
@@ -198,17 +204,17 @@ def refused(code: str, why: str = "because") -> ClusterError:
 
 @pytest.mark.parametrize("code", ["cluster.refused", "cluster.forbidden"])
 def test_dry_run_in_another_namespace_blocks_nothing(code):
-    (step,) = (one for one in planned(SPEC, nothing(SPEC)) if one.ref == SET)
-    found = plan.untried(step, None, refused(code, "policy 7"), has_namespace=False)
-    assert found is not None
-    assert (found.action, found.manifest) == (Action.CREATE, step.manifest)
-    assert "policy 7" in found.note
+    (step,) = (step for step in planned(SPEC, nothing(SPEC)) if step.ref == SET)
+    result = plan.untried(step, None, refused(code, "policy 7"), has_namespace=False)
+    assert result is not None
+    assert (result.action, result.manifest) == (Action.CREATE, step.manifest)
+    assert "policy 7" in result.note
     assert plan.untried(step, None, refused(code), has_namespace=True) is None
     assert plan.untried(step, None, refused("cluster.lost"), has_namespace=False) is None
 
 
 def test_read_only_namespace_is_kept_and_differences_are_noted():
-    (manifest,) = (one for one in rendered(SPEC) if one["kind"] == "Namespace")
+    (manifest,) = (manifest for manifest in rendered(SPEC) if manifest["kind"] == "Namespace")
     step, forbidden = Step(Action.CHANGE, ref_of(manifest), manifest), refused("cluster.forbidden")
     same = plan.untried(step, alive(manifest), forbidden, has_namespace=True)
     assert same is not None

@@ -43,14 +43,14 @@ def group(master: int, *, suspended: bool = False) -> list[Member]:
 
 def facts_of(has: Spec, wanted: Spec, **other) -> Facts:
     """Give what is seen of the deployment `has` with the spec `wanted`."""
-    found = running(has, **{"secret_keys": KEYS} | other)
-    refs = [ref_of(one) for one in rendered(wanted) if one["kind"] != NAMESPACE.kind]
+    facts = running(has, **{"secret_keys": KEYS} | other)
+    refs = [ref_of(manifest) for manifest in rendered(wanted) if manifest["kind"] != NAMESPACE.kind]
     leftovers = {
-        ref: found.live[ref]
+        ref: facts.live[ref]
         for ref in topology.group_refs(wanted)
-        if ref in found.live and ref not in refs
+        if ref in facts.live and ref not in refs
     }
-    return replace(found, live={ref: found.live.get(ref) for ref in refs}, leftovers=leftovers)
+    return replace(facts, live={ref: facts.live.get(ref) for ref in refs}, leftovers=leftovers)
 
 
 def steps_of(spec: Spec, facts: Facts) -> tuple[Step, ...]:
@@ -83,28 +83,30 @@ def test_scale_down_hands_over_first_and_keeps_claims():
 
 @pytest.mark.parametrize(("old", "new"), [("deployment", "daemonset"), ("daemonset", "deployment")])
 def test_proxy_changes_keep_the_address_available(old, new):
-    has, wanted = (
+    has, desired = (
         Spec(access=ACCESS, topology="sentinel", proxy=Proxy(every_node=kind == "daemonset"))
         for kind in (old, new)
     )
-    facts = facts_of(has, wanted)
-    steps = steps_of(wanted, facts)
+    facts = facts_of(has, desired)
+    steps = steps_of(desired, facts)
     assert [line for line in changing(steps) if "poddisruptionbudget" not in line] == [
         f"create {new}/redis-proxy", f"wait for {new}/redis-proxy",
         "change service/redis", f"remove {old}/redis-proxy",
     ]  # fmt: skip
-    assert "clients reconnect" in topology.downtime_notice(wanted, facts, steps)
+    assert "clients reconnect" in topology.downtime_notice(desired, facts, steps)
 
 
 @pytest.mark.parametrize("master", [0, 1, 2])
 def test_a_rollout_replaces_the_successor_of_the_master_first(master):
-    wanted = Spec(access=ACCESS, memory=LARGER, topology="sentinel")
-    facts = facts_of(THREE, wanted, members=group(master))
-    steps = topology.spare_last_master(wanted, facts, steps_of(wanted, facts))
+    desired = Spec(access=ACCESS, memory=LARGER, topology="sentinel")
+    facts = facts_of(THREE, desired, members=group(master))
+    steps = topology.spare_last_master(desired, facts, steps_of(desired, facts))
     rollout = tuple(step for step in steps if step.ref.kind.kind in {"StatefulSet", "Pod"})
     held = ["change statefulset/redis", "replace pod/redis-0", "wait for statefulset/redis"]
     assert changing(rollout) == [*(held if master == 2 else ()), "change statefulset/redis"]
-    strategies = [one.manifest["spec"]["updateStrategy"]["type"] for one in rollout if one.manifest]
+    strategies = [
+        step.manifest["spec"]["updateStrategy"]["type"] for step in rollout if step.manifest
+    ]
     assert strategies == ["OnDelete"] * (master == 2) + ["RollingUpdate"]
 
 
@@ -155,9 +157,9 @@ def test_handover_is_not_repeated_and_the_old_spec_reverts_it():
     ],
 )
 def test_rejects_changes_that_could_lose_jobs_or_hang(has, wanted, other, why):
-    with pytest.raises(SturdisError) as refused:
+    with pytest.raises(SturdisError) as exc_info:
         objections.refuse(wanted, facts_of(has, wanted, **other), adopt=True)
-    assert why in refused.value.why
+    assert why in exc_info.value.why
 
 
 def test_sentinels_can_be_restored_for_a_pod_that_rejects_its_volume():
@@ -215,12 +217,12 @@ def test_first_pod_is_not_announced_if_sentinels_disagree():
     """The master that they name is down, and may have more."""
     first, _master, third = group(1)
     prefers = SentinelState(ADDRESSES[1], preferred=frozenset(ADDRESSES[:1]))
-    found = [
+    nodes = [
         replace(first, role="master", follows="", sentinel=prefers),
         Member("redis-1", sentinel=prefers),
         replace(third, sentinel=prefers),
     ]
-    assert members.next_move(found).verb is Verb.WAIT
+    assert members.next_move(nodes).verb is Verb.WAIT
 
 
 def after(found: list[Member], move: members.Move, *, is_cut_short: bool) -> list[Member]:
@@ -228,56 +230,58 @@ def after(found: list[Member], move: members.Move, *, is_cut_short: bool) -> lis
     first, pods = ADDRESSES[0], move.pods[:1] if is_cut_short else move.pods
     changed = []
     for before in found:
-        one, sentinel = before, before.sentinel
+        member, sentinel = before, before.sentinel
         assert sentinel is not None
-        if move.verb is Verb.PREFER and one.name in pods:
-            one = replace(one, is_preferred=True)
+        if move.verb is Verb.PREFER and member.name in pods:
+            member = replace(member, is_preferred=True)
         if move.verb is Verb.WAIT and found[0].is_preferred:
             sentinel = replace(sentinel, preferred=frozenset({first}))
         if move.verb is Verb.SWITCH:
-            is_first = one.address == first
-            one = replace(
-                one, role="master" if is_first else "slave", follows=first * (not is_first)
+            is_first = member.address == first
+            member = replace(
+                member, role="master" if is_first else "slave", follows=first * (not is_first)
             )
         if move.verb is Verb.ANNOUNCE or (move.verb is Verb.SWITCH and not is_cut_short):
             sentinel = replace(sentinel, master=first)
-        if move.verb is Verb.SUSPEND and one.name in pods:
+        if move.verb is Verb.SUSPEND and member.name in pods:
             sentinel = replace(sentinel, is_suspended=True)
-        if move.verb is Verb.MARK and one.name in pods:
-            one = replace(one, is_marked=True)
-        changed.append(replace(one, sentinel=sentinel))
+        if move.verb is Verb.MARK and member.name in pods:
+            member = replace(member, is_marked=True)
+        changed.append(replace(member, sentinel=sentinel))
     return changed
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_interrupted_handover_finishes_and_marks_only_final_data(seed):
-    chance = random.Random(seed)  # noqa: S311  nothing secret
-    found = group(chance.randrange(3))
+    rng = random.Random(seed)  # noqa: S311  nothing secret
+    nodes = group(rng.randrange(3))
     for _turn in range(40):
-        move = members.next_move(found)
+        move = members.next_move(nodes)
         if move.verb in {Verb.MARK, Verb.DONE}:
-            assert found[0].role == "master"
-            assert all(one.is_suspended and one.sentinel.master == ADDRESSES[0] for one in found)
+            assert nodes[0].role == "master"
+            assert all(
+                member.is_suspended and member.sentinel.master == ADDRESSES[0] for member in nodes
+            )
         if move.verb is Verb.DONE:
-            assert all(one.is_marked for one in found)
+            assert all(member.is_marked for member in nodes)
             return
-        found = after(found, move, is_cut_short=chance.random() < 0.5)
-        if chance.random() < 0.1 and not any(one.is_suspended for one in found):
-            found = group(chance.randrange(3))  # a failover of the sentinels' own
-    pytest.fail(f"it does not end: {found}")
+        nodes = after(nodes, move, is_cut_short=rng.random() < 0.5)
+        if rng.random() < 0.1 and not any(member.is_suspended for member in nodes):
+            nodes = group(rng.randrange(3))  # a failover of the sentinels' own
+    pytest.fail(f"it does not end: {nodes}")
 
 
 @pytest.mark.parametrize("to_plain", [True, False])
 def test_refuses_to_change_profile_and_topology_at_once(to_plain):
     plain = Spec(access=ACCESS, profile="plain")
-    running_spec, wanted = (THREE, plain) if to_plain else (plain, THREE)
+    running_spec, desired = (THREE, plain) if to_plain else (plain, THREE)
     with pytest.raises(SturdisError) as refusal:
-        steps_of(wanted, facts_of(running_spec, wanted))
+        steps_of(desired, facts_of(running_spec, desired))
     assert "first deploy profile: full with topology: single" in refusal.value.do
 
 
 @pytest.mark.parametrize("every_node", [True, False])
 def test_adding_failover_warns_of_clients_that_would_hang(every_node):
-    wanted = Spec(access=ACCESS, topology="sentinel", proxy=Proxy(every_node=every_node))
-    warnings = "".join(topology.warnings(wanted, facts_of(ONE, wanted)))
+    desired = Spec(access=ACCESS, topology="sentinel", proxy=Proxy(every_node=every_node))
+    warnings = "".join(topology.warnings(desired, facts_of(ONE, desired)))
     assert ("proxy.everyNode: true" in warnings) != every_node

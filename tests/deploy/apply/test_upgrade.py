@@ -31,9 +31,9 @@ pytestmark = pytest.mark.pure
     ],
 )
 def test_infers_server_from_image_name_and_tag(image, product, version):
-    found = servers.server_of(image)
-    assert found is not None
-    assert (found.product, found.version) == (product, version)
+    server = servers.server_of(image)
+    assert server is not None
+    assert (server.product, server.version) == (product, version)
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,11 @@ def on(image: str) -> Spec:
 def serving(image: str, *, started: bool = True, **more: Any) -> Facts:
     """Give a deployment on an image, whose server serves or does not."""
     facts = running(on(image), **more)
-    live = next(one for one in facts.live.values() if one and one["kind"] == "StatefulSet")
+    live = next(
+        manifest
+        for manifest in facts.live.values()
+        if manifest and manifest["kind"] == "StatefulSet"
+    )
     pod = copy.deepcopy(facts.pod) or {}
     pod["spec"] |= copy.deepcopy(live["spec"]["template"]["spec"])
     statuses = [{"name": "redis-exporter", "started": True}, {"name": "redis", "started": started}]
@@ -125,9 +129,9 @@ def serving(image: str, *, started: bool = True, **more: Any) -> Facts:
 
 
 def test_a_server_that_cannot_read_the_data_is_refused():
-    with pytest.raises(DataError) as caught:
+    with pytest.raises(DataError) as exc_info:
         objections.refuse(on("redis:7.0.15"), serving("redis:8.0.2"), adopt=False)
-    error = caught.value
+    error = exc_info.value
     assert (error.code, error.exit_status) == ("data.newer_server", 11)
     assert error.what == "redis 7.0.15 cannot read data written by redis 8.0.2"
     assert "engine.image in sturdis.yaml to redis:8.0.2" in error.do
@@ -147,8 +151,8 @@ def test_a_server_that_cannot_read_the_data_is_refused():
 def test_warns_of_irreversible_or_unknown_upgrade(new, words):
     facts = serving("redis:7.0.15")
     objections.refuse(on(new), facts, adopt=False)
-    (told,) = takeover.server_warnings(on(new), facts)
-    assert words in told
+    (warning,) = takeover.server_warnings(on(new), facts)
+    assert words in warning
 
 
 def test_running_server_overrides_its_image():
@@ -161,8 +165,8 @@ def test_image_that_never_ran_blocks_nothing():
     """As it stands when a mistaken image is mended: it does not even start."""
     facts = serving("redis:8.4.0", started=False)
     objections.refuse(on("redis:8.0.2"), facts, adopt=False)
-    (told,) = takeover.server_warnings(on("redis:8.0.2"), facts)
-    assert "redis:8.0.2 will not start" in told
+    (warning,) = takeover.server_warnings(on("redis:8.0.2"), facts)
+    assert "redis:8.0.2 will not start" in warning
 
 
 @pytest.mark.parametrize("facts", [serving("redis:8.0.2"), nothing(Spec())])

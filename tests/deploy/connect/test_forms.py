@@ -38,22 +38,24 @@ asyncio.run(main())
 """
 
 
-def run_job(folder, form, *words, **environ):
+def run_job(folder, form, *args, **environ):
     """Run what `connect` prints with one job, and return what the job returned."""
-    answer = sturdis("connect", form, *words)
-    assert answer.returncode == 0, answer.stderr
+    result = sturdis("connect", form, *args)
+    assert result.returncode == 0, result.stderr
     if form == "--python":
-        head, marker, tail = answer.stdout.partition("# Create these inside your event loop")
+        head, marker, tail = result.stdout.partition("# Create these inside your event loop")
         body = "".join(f"    {line}\n" for line in (marker + tail).splitlines())
         code = f"import asyncio, os\n{head}async def main():\n{body}{PYTHON_JOB}"
         command = [sys.executable, "-c", code]
     else:
         file = folder / {"--node": "pasted.mjs", "--commonjs": "pasted.cjs"}[form]
-        file.write_text(answer.stdout + NODE_JOB)
+        file.write_text(result.stdout + NODE_JOB)
         command = [tiers.program("node"), file]
     env = os.environ | environ
-    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False, timeout=90)
-    return done.stdout.strip() or done.stderr
+    process = subprocess.run(
+        command, env=env, capture_output=True, text=True, check=False, timeout=90
+    )
+    return process.stdout.strip() or process.stderr
 
 
 @pytest.fixture
@@ -78,9 +80,9 @@ def test_a_node_of_a_cluster_gets_a_cluster_connection(folder):
         url = f"redis://{LOOPBACK}:{servers[0].port}"
         for form in ("--node", "--python"):
             assert run_job(folder, form, url) == "done"
-        shown = json.loads(sturdis("connect", "--json", "--target", url).stdout)
-    assert shown["topology"] == "cluster"
-    assert f"port: {servers[1].port} " in shown["text"]
+        report = json.loads(sturdis("connect", "--json", "--target", url).stdout)
+    assert report["topology"] == "cluster"
+    assert f"port: {servers[1].port} " in report["text"]
 
 
 def test_connects_through_open_sentinel_to_master_with_password(folder):
@@ -100,36 +102,36 @@ def test_connects_through_open_sentinel_to_master_with_password(folder):
                     assert run_job(folder, form, url, REDIS_PASSWORD="s3cr3t") == "done"
                 master.process.kill()
                 master.process.wait()
-                answer = sturdis("connect", url)
+                result = sturdis("connect", url)
             finally:
                 sentinel.kill()
-    assert "name: 'jobs'" in answer.stdout
-    assert "could not check whether the master requires a password" in answer.stderr
+    assert "name: 'jobs'" in result.stdout
+    assert "could not check whether the master requires a password" in result.stderr
 
 
 def test_an_unreachable_server_is_unknown_and_a_lone_word_stays_secret():
     with socket.socket() as closed:
         closed.bind((LOOPBACK, 0))
         url = f"redis://s3cr3t@{LOOPBACK}:{closed.getsockname()[1]}"
-        answer, as_json = sturdis("connect", url), sturdis("connect", url, "--json")
-    assert answer.returncode == 0
-    assert "username: process.env.REDIS_USERNAME," in answer.stdout
-    assert "could not check whether this address is a Sentinel" in answer.stderr
+        result, as_json = sturdis("connect", url), sturdis("connect", url, "--json")
+    assert result.returncode == 0
+    assert "username: process.env.REDIS_USERNAME," in result.stdout
+    assert "could not check whether this address is a Sentinel" in result.stderr
     assert json.loads(as_json.stdout)["topology"] == "unknown"
-    assert "s3cr3t" not in answer.stdout + answer.stderr + as_json.stdout
+    assert "s3cr3t" not in result.stdout + result.stderr + as_json.stdout
 
 
 @pytest.mark.slow
 def test_every_form_is_strict_typescript(folder):
-    at = Address("h", username="app", tls=Tls(ca="ca.pem"), family=0)
+    address = Address("h", username="app", tls=Tls(ca="ca.pem"), family=0)
     logins = {
-        "single": Login(at, needs_password=True),
-        "sentinel": Login(at, needs_password=True, sentinels=Sentinels("jobs", (at,))),
-        "cluster": Login(at, needs_password=True, cluster=(at,)),
+        "single": Login(address, needs_password=True),
+        "sentinel": Login(address, needs_password=True, sentinels=Sentinels("jobs", (address,))),
+        "cluster": Login(address, needs_password=True, cluster=(address,)),
     }
     for name, login in logins.items():
         (folder / f"{name}.mts").write_text(connection.typescript(login))
     how = ("--strict", "--noEmit", "--module", "nodenext", "--target", "es2022", "--types", "node")
     command = [PACKAGES / ".bin/tsc", *how, *(f"{name}.mts" for name in logins)]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (0, "")
+    process = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    assert (process.returncode, process.stdout) == (0, "")

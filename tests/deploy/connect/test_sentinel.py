@@ -45,31 +45,31 @@ def test_clients_survive_sentinel_loss_failover_and_full_restart(tmp_path):
             deployed.wait_for_promotion()
             go_on(log)
             assert deployed.up.stop() == 0
-            with deployment(data) as again:
+            with deployment(data) as restarted:
                 go_on(log)
                 for load in (first, second):
                     load.stop_adding()
                     load.wait_until_added(300)
-                loads.drain(again.master)
-                assert not ledger.losses(loads.account(again.master, log))
+                loads.drain(restarted.master)
+                assert not ledger.losses(loads.account(restarted.master, log))
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_the_connection_of_a_running_deployment_names_its_sentinels(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:
-        shown = sturdis("connect", "--variables", deployed.up.url).stdout
-        assert f"REDIS_SENTINELS={deployed.sentinels}\n" in shown
-        assert f"REDIS_MASTER_NAME={deployed.sentinels.master_name}\n" in shown
-        assert deployed.password not in shown
+        output = sturdis("connect", "--variables", deployed.up.url).stdout
+        assert f"REDIS_SENTINELS={deployed.sentinels}\n" in output
+        assert f"REDIS_MASTER_NAME={deployed.sentinels.master_name}\n" in output
+        assert deployed.password not in output
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_python_client_resends_a_command_after_failover(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:
-        shown = sturdis("connect", "--python", deployed.up.url).stdout
-        program = f"{shown.partition('async def process')[0]}{POP}"
+        output = sturdis("connect", "--python", deployed.up.url).stdout
+        program = f"{output.partition('async def process')[0]}{POP}"
         environ = os.environ | {"REDIS_PASSWORD": deployed.password}
         command = [sys.executable, "-c", program]
         with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE) as client:

@@ -34,16 +34,20 @@ VARIABLES = {
 }  # fmt: skip
 
 
-def render(folder, spec, *words, **variables):
+def render(folder, spec, *args, **variables):
     folder.mkdir(exist_ok=True)
     (folder / "sturdis.yaml").write_text(json.dumps(spec))
     (folder / ".env").write_text("".join(f"{key}={value}\n" for key, value in variables.items()))
     where = ("--spec", str(folder / "sturdis.yaml"), "-o", str(folder))
-    return sturdis("render", "--as", "compose", *where, *words)
+    return sturdis("render", "--as", "compose", *where, *args)
 
 
 def addresses(model):
-    return [port["host_ip"] for one in model["services"].values() for port in one.get("ports", ())]
+    return [
+        port["host_ip"]
+        for service in model["services"].values()
+        for port in service.get("ports", ())
+    ]
 
 
 def test_compose_uses_the_kubernetes_configuration(tmp_path):
@@ -113,16 +117,16 @@ def test_stranding_data_requires_confirmation(change, said, tmp_path):
     render(tmp_path, {})
     assert render(tmp_path, {}, "--check").returncode == 0
     before = (tmp_path / "compose.yaml").read_text()
-    refused = render(tmp_path, change)
-    assert (refused.returncode, said in refused.stderr) == (2, True)
+    result = render(tmp_path, change)
+    assert (result.returncode, said in result.stderr) == (2, True)
     assert (tmp_path / "compose.yaml").read_text() == before
 
 
 def test_the_environment_and_the_archiver_are_not_dropped_silently(tmp_path):
     spec = {"environments": {"prod": ARCHIVED}}
     assert render(tmp_path, spec, "--env", "prod").returncode == 0
-    refused = render(tmp_path, spec)
-    assert (refused.returncode, "rendered with --env prod" in refused.stderr) == (2, True)
+    result = render(tmp_path, spec)
+    assert (result.returncode, "rendered with --env prod" in result.stderr) == (2, True)
     assert render(tmp_path, spec, "--env", "prod", "--check").returncode == 0
     agreed = render(tmp_path, spec, "--yes")
     assert (agreed.returncode, "this change removes the backup process" in agreed.stderr) == (
@@ -224,7 +228,9 @@ def test_jobs_survive_kill_config_change_and_volume_loss(tmp_path):
         docker.start(model, "redis")
         docker.await_healthy(model, "redis")
         assert waiting(docker) == 301
-        assert [name for name, one in docker.running.items() if one.poll() is not None] == []
+        assert [
+            name for name, process in docker.running.items() if process.poll() is not None
+        ] == []
 
         undo_a_flush(docker, project(tmp_path, "--profile", "tools"))
         assert waiting(docker) == 301
@@ -236,7 +242,9 @@ def test_under_podman_the_jobs_survive_a_kill_and_down_and_up(tmp_path):
     render(tmp_path, CLOSED | {"engine": ARCHIVED["engine"]}, **VARIABLES)
     model = project(tmp_path)
     server = model["services"]["redis"]["container_name"]
-    with podman.engine(tmp_path, {one["image"] for one in model["services"].values()}) as host:
+    with podman.engine(
+        tmp_path, {service["image"] for service in model["services"].values()}
+    ) as host:
         host.compose("up", "--detach")
         host.await_healthy(server)
         assert waiting(host, add=300) == 300  # through the published port
@@ -262,10 +270,10 @@ def undo_a_flush(docker, model):
     lines = re.findall(r"(?m)^docker compose run --rm redis-tools (.*)", page)
     status, log, restore = (shlex.split(line.replace("STORE", store)) for line in lines)
 
-    def tools(*words):
-        done = docker.run(model, "redis-tools", "sturdis", *words)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+    def tools(*args):
+        result = docker.run(model, "redis-tools", "sturdis", *args)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
     copied = docker.run(model, "redis-engine")
     assert copied.returncode == 0, copied.stderr

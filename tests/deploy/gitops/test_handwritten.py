@@ -25,11 +25,11 @@ def write(folder, path, *documents):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_any_layout_is_refused_with_steps_that_name_what_a_sync_would_delete(tmp_path, seed):
-    chance = random.Random(seed)  # noqa: S311
+    rng = random.Random(seed)  # noqa: S311
     paths = ["base/statefulset.yaml", "base/all.yml", "redis.yaml", "overlays/live/extra.yaml"]
-    extras = chance.sample([("PersistentVolumeClaim", "jobs"), ("Secret", "auth")], seed % 3)
+    extras = rng.sample([("PersistentVolumeClaim", "jobs"), ("Secret", "auth")], seed % 3)
     for kind, name in [("StatefulSet", "redis"), ("Service", "redis"), *extras]:
-        write(tmp_path, f"{ROOT}/{chance.choice(paths)}", manifest(kind, name))
+        write(tmp_path, f"{ROOT}/{rng.choice(paths)}", manifest(kind, name))
     write(tmp_path, f"{ROOT}/base/kustomization.yaml", {"resources": paths})
     write(tmp_path, f"{ROOT}/overlays/live/patch.yaml", [{"op": "remove", "path": "/spec"}])
     (tmp_path / "sturdis.yaml").write_text(SPEC)
@@ -47,8 +47,8 @@ def test_an_application_alone_needs_consent_and_a_stray_file_does_not(home):
     write(home, f"{ROOT}/secret.yaml", manifest("SealedSecret"))
     assert render(home).problems == ()
     write(home, f"{ROOT}.yaml", manifest("Application"))
-    refused = sturdis("render")
-    assert (refused.returncode, "--cascade=orphan" in refused.stderr) == (2, True)
+    result = sturdis("render")
+    assert (result.returncode, "--cascade=orphan" in result.stderr) == (2, True)
     assert not (home / ROOT / "base").exists()
 
     assert sturdis("render", "--yes").returncode == 0

@@ -27,10 +27,12 @@ def test_helm_matches_kustomize_except_for_the_namespace(text, tmp_path):
     charts, tree_of = tmp_path / "charts/redis", tmp_path / "apps/infrastructure/redis"
     folders = {name: f"overlays/{name}" for name in file.environments} or {"base": "base"}
     for name, folder in folders.items():
-        made = helm("template", "any", charts, "--set", f"environment={name}")
-        assert made.returncode == 0, made.stderr
-        kept = (one for one in composed(tree_of / folder) if one["kind"] != "Namespace")
-        assert by_name(yaml.safe_load_all(made.stdout)) == by_name(map(objects.for_helm, kept))
+        result = helm("template", "any", charts, "--set", f"environment={name}")
+        assert result.returncode == 0, result.stderr
+        kept = (
+            manifest for manifest in composed(tree_of / folder) if manifest["kind"] != "Namespace"
+        )
+        assert by_name(yaml.safe_load_all(result.stdout)) == by_name(map(objects.for_helm, kept))
 
 
 @pytest.mark.slow
@@ -42,29 +44,33 @@ def test_chart_is_valid_and_works_as_a_dependency(tmp_path):
     parent.mkdir()
     (parent / "Chart.yaml").write_text(PARENT)
     assert helm("dependency", "update", parent).returncode == 0
-    made = helm("template", "shop", parent, "--set", "redis.environment=stage")
-    assert 'storage: "5Gi"' in made.stdout, made.stderr
+    result = helm("template", "shop", parent, "--set", "redis.environment=stage")
+    assert 'storage: "5Gi"' in result.stdout, result.stderr
     (parent / "values.yaml").write_text('redis: {storage: {class: ""}}')
-    made = helm("template", "shop", parent, "-n", "shop")
-    assert (made.returncode, "storageClassName" in made.stdout) == (0, False)
-    refused = helm("template", "shop", parent, "--set", "redis.environment=prdo")
-    assert 'there is no environment "prdo"; there are: stage, prod' in refused.stderr
+    result = helm("template", "shop", parent, "-n", "shop")
+    assert (result.returncode, "storageClassName" in result.stdout) == (0, False)
+    rejected = helm("template", "shop", parent, "--set", "redis.environment=prdo")
+    assert 'there is no environment "prdo"; there are: stage, prod' in rejected.stderr
 
 
 @pytest.mark.slow
 def test_release_in_another_namespace_works_with_a_note(tmp_path):
     text = "namespace: queues"
     write(chart.chart(specfile.read(text, source="sturdis.yaml")), tmp_path)
-    words = ("any", tmp_path / "charts/redis", "--set", "environment=stage", "-n")
+    args = ("any", tmp_path / "charts/redis", "--set", "environment=stage", "-n")
     warning = "WARNING: redis is installed into the spec's namespace queues, not into"
     for namespace in ("staging", "queues", "default"):
-        made = helm("template", *words, namespace)
-        assert (made.returncode, warning in made.stdout) == (0, namespace == "staging")
-        found = {one["metadata"]["namespace"] for one in yaml.safe_load_all(made.stdout)}
-        assert found == {"queues"}
+        result = helm("template", *args, namespace)
+        assert (result.returncode, warning in result.stdout) == (0, namespace == "staging")
+        namespaces = {
+            manifest["metadata"]["namespace"] for manifest in yaml.safe_load_all(result.stdout)
+        }
+        assert namespaces == {"queues"}
     # Only `install` prints the notes, and it needs a cluster.
     notes = tmp_path / "charts/redis/templates/NOTES.txt"
-    shown = f'{{{{ define "notes" }}}}{notes.read_text()}{{{{ end }}}}'
-    notes.with_name("notes.yaml").write_text(shown + 'notes: {{ include "notes" . | toJson }}')
-    made = helm("template", *words, "staging", "-s", "templates/notes.yaml")
-    assert f"redis.queues.svc.cluster.local:6379\n{warning}" in yaml.safe_load(made.stdout)["notes"]
+    template = f'{{{{ define "notes" }}}}{notes.read_text()}{{{{ end }}}}'
+    notes.with_name("notes.yaml").write_text(template + 'notes: {{ include "notes" . | toJson }}')
+    result = helm("template", *args, "staging", "-s", "templates/notes.yaml")
+    assert (
+        f"redis.queues.svc.cluster.local:6379\n{warning}" in yaml.safe_load(result.stdout)["notes"]
+    )

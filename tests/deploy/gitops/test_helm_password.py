@@ -18,8 +18,8 @@ def read(text):
 
 
 def stateful_set(text):
-    wanted = objects.place(read(text).base.spec).wanted
-    return next(one for one in wanted if one["kind"] == "StatefulSet")
+    manifests = objects.place(read(text).base.spec).wanted
+    return next(manifest for manifest in manifests if manifest["kind"] == "StatefulSet")
 
 
 def pod(text):
@@ -50,10 +50,10 @@ CASES = {
 def test_removing_the_password_must_be_explicit(text, values, held, refusal, tmp_path):
     write(chart.chart(read(text)), tmp_path)
     with holding(held, tmp_path) as kubeconfig:
-        done = helm(
+        result = helm(
             "template", "any", tmp_path / "charts/redis", "--set", values,
             "--dry-run=server", "--disable-openapi-validation", "--take-ownership",
             "--kubeconfig", kubeconfig,
         )  # fmt: skip
-    assert bool(done.returncode) == bool(refusal), done.stderr
-    assert refusal in done.stderr
+    assert bool(result.returncode) == bool(refusal), result.stderr
+    assert refusal in result.stderr

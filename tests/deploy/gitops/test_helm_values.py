@@ -113,10 +113,10 @@ def charts(tmp_path_factory):
     return folders
 
 
-def template(folder: Path, given, *words: str):
+def template(folder: Path, given, *args: str):
     file = folder.parent / "given.yaml"
     file.write_text(json.dumps(overrides.nested(given), ensure_ascii=False))
-    return helm("template", "any", folder, "-f", file, *words)
+    return helm("template", "any", folder, "-f", file, *args)
 
 
 def installed(done):
@@ -125,8 +125,10 @@ def installed(done):
 
 
 def rendered(base, given):
-    found = objects.deployment(read(base, given).base.spec).values()
-    return by_name(objects.for_helm(one) for one in found if one["kind"] != "Namespace")
+    manifests = objects.deployment(read(base, given).base.spec).values()
+    return by_name(
+        objects.for_helm(manifest) for manifest in manifests if manifest["kind"] != "Namespace"
+    )
 
 
 def test_every_value_is_tried():
@@ -138,9 +140,9 @@ def test_every_value_is_tried():
 def test_helm_matches_render(name, charts):
     data = yaml.safe_load((charts[name] / "deployments.yaml").read_text())
     keys = [key for key in CHOICES if key not in data["environments"]["base"]["unused"]]
-    chance = random.Random(name)  # noqa: S311
+    rng = random.Random(name)  # noqa: S311
     for turn in range(16):
-        given = {key: chance.choice(CHOICES[key]) for key in keys if chance.random() < 0.6}
+        given = {key: rng.choice(CHOICES[key]) for key in keys if rng.random() < 0.6}
         if turn < len(CHOICES["memory.limit"]):
             given |= {"memory.limit": CHOICES["memory.limit"][turn], "memory.maxmemory": None}
         assert installed(template(charts[name], given)) == rendered(SPECS[name], given), given
@@ -153,9 +155,9 @@ def test_values_on_the_command_line_take_effect(charts):
         "memory.limit": "4Gi", "access.passwordSecret": "auth", "storage.size": "50Gi",
         "storage.class": None, "pod.cpu": 2,
     }  # fmt: skip
-    done = template(charts["single"], {}, "--set", f"{typed},enabled=true,global.any=1")
-    assert installed(done) == rendered({}, meant)
-    assert "maxmemory 2576980377" in done.stdout
+    result = template(charts["single"], {}, "--set", f"{typed},enabled=true,global.any=1")
+    assert installed(result) == rendered({}, meant)
+    assert "maxmemory 2576980377" in result.stdout
 
 
 @pytest.mark.slow
@@ -186,9 +188,9 @@ def test_values_on_the_command_line_take_effect(charts):
 def test_the_chart_refuses_what_the_spec_refuses(name, given, charts):
     with pytest.raises(SpecError):
         read(SPECS[name], given)
-    done = template(charts[name], given)
-    assert done.returncode == 1
-    assert next(iter(given)).rpartition(".")[2] in done.stderr
+    result = template(charts[name], given)
+    assert result.returncode == 1
+    assert next(iter(given)).rpartition(".")[2] in result.stderr
 
 
 @pytest.mark.slow
@@ -205,9 +207,9 @@ def test_the_chart_refuses_what_the_spec_refuses(name, given, charts):
     ],
 )
 def test_no_value_is_accepted_and_ignored(given, charts):
-    done = template(charts["single"], given)
-    assert done.returncode == 1
-    assert next(iter(given)).rpartition(".")[2] in done.stderr
+    result = template(charts["single"], given)
+    assert result.returncode == 1
+    assert next(iter(given)).rpartition(".")[2] in result.stderr
 
 
 @pytest.mark.slow
@@ -216,9 +218,9 @@ def test_charts_of_two_specs_are_dependencies_of_one_parent(tmp_path):
     for name in ("sentinel", "everything"):
         write(chart.chart(read(SPECS[name])), parent)
     (parent / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
-    done = template(parent, {"redis.memory.limit": "2Gi", "jobs.memory.limit": "3Gi"})
+    result = template(parent, {"redis.memory.limit": "2Gi", "jobs.memory.limit": "3Gi"})
     first = rendered(SPECS["sentinel"], {"memory.limit": "2Gi"})
-    assert installed(done) == first | rendered(SPECS["everything"], {"memory.limit": "3Gi"})
+    assert installed(result) == first | rendered(SPECS["everything"], {"memory.limit": "3Gi"})
 
 
 @pytest.mark.slow
@@ -226,14 +228,18 @@ def test_reads_spec_back_from_an_installed_release(tmp_path):
     file = specfile.read("environments: {prod: {persistence: {fsync: always}}}", source="spec")
     write(chart.chart(file), tmp_path)
     given = {"memory.limit": 4 << 30, "storage.class": "", "labels": {"team": "mail"}}
-    done = template(tmp_path / "charts/redis", given)
+    result = template(tmp_path / "charts/redis", given)
     # as in pkg/storage/driver of Helm; tests/cluster/test_helm.py reads a real one
-    release = base64.b64encode(gzip.compress(json.dumps({"manifest": done.stdout}).encode()))
+    release = base64.b64encode(gzip.compress(json.dumps({"manifest": result.stdout}).encode()))
     secret = {"metadata": {"name": "any"}, "data": {"release": base64.b64encode(release)}}
     base = file.base.spec
-    found = as_installed(base, secret, keep_environment=False)
-    wanted = (one for one in objects.deployment(found).values() if one["kind"] != "Namespace")
-    assert installed(done) == by_name(map(objects.for_helm, wanted))
+    installed_spec = as_installed(base, secret, keep_environment=False)
+    expected = (
+        manifest
+        for manifest in objects.deployment(installed_spec).values()
+        if manifest["kind"] != "Namespace"
+    )
+    assert installed(result) == by_name(map(objects.for_helm, expected))
     chosen = as_installed(base, secret, keep_environment=True)
     assert (chosen.persistence.fsync, chosen.memory.limit) == ("everysec", 4 << 30)
     assert (

@@ -90,8 +90,8 @@ def test_the_git_commands_of_the_readme_push_newly_rendered_files(tmp_path):
     """)
     spec = clone / "apps/sturdis.yaml"
     spec.write_text(spec.read_text().replace("open: true", "open: true, networkPolicy: true"))
-    for words in ((), ("--check",)):
-        rendered = sturdis("render", "--spec", "apps/sturdis.yaml", *words, cwd=clone)
+    for args in ((), ("--check",)):
+        rendered = sturdis("render", "--spec", "apps/sturdis.yaml", *args, cwd=clone)
         assert rendered.returncode == 0, rendered.stderr
         assert "README" not in rendered.stdout + rendered.stderr
     (git_commands,) = re.findall(r"(?m)^git .*", (ROOT / "README.md").read_text())

@@ -58,9 +58,9 @@ def test_kustomize_matches_render_for_any_spec(file, tmp_path_factory):
 
 
 def test_kubectl_finds_sturdis_as_a_plugin():
-    found = subprocess.run(
+    result = subprocess.run(
         [tiers.kubectl() or "kubectl", "sturdis", "--version"],
         env=os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert found.stdout == f"sturdis {__version__}\n", found.stderr
+    assert result.stdout == f"sturdis {__version__}\n", result.stderr

@@ -27,15 +27,15 @@ def applied(document, operations):
         if operation["path"] == "":
             document = operation["value"]
             continue
-        place = document
+        node = document
         for key in keys[1:-1]:
-            place = place[int(key) if isinstance(place, list) else key]
-        last = int(keys[-1]) if isinstance(place, list) else keys[-1]
-        assert operation["op"] == "add" or (isinstance(last, int) or last in place)
+            node = node[int(key) if isinstance(node, list) else key]
+        last = int(keys[-1]) if isinstance(node, list) else keys[-1]
+        assert operation["op"] == "add" or (isinstance(last, int) or last in node)
         if operation["op"] == "remove":
-            del place[last]
+            del node[last]
         else:
-            place[last] = operation["value"]
+            node[last] = operation["value"]
     return document
 
 

@@ -15,9 +15,9 @@ ARCHIVED = {"archive": {"store": "s3://bucket/prod"}, "tools": {"image": "sturdi
 
 @pytest.fixture(params=[(), ("--helm",)], ids=["tree", "chart"])
 def render(request, home):
-    def run(spec, *words, file="sturdis.yaml"):
+    def run(spec, *args, file="sturdis.yaml"):
         (home / file).write_text(json.dumps(GIT | spec))
-        return sturdis("render", "-o", "out", "--spec", file, *request.param, *words)
+        return sturdis("render", "-o", "out", "--spec", file, *request.param, *args)
 
     return run
 
@@ -30,16 +30,16 @@ def written():
 def test_stranding_data_requires_confirmation(render):
     assert render({}).returncode == 0
     before = written()
-    for change, said in [
+    for change, expected in [
         ({"namespace": "other"}, "sturdis migrate"),
         ({"name": "jobs"}, "sturdis migrate"),
         ({"environments": {}, "namespace": "other"}, "prod to base: redis/redis changes to"),
         ({"engine": {"image": "redis:7.0.15"}}, "cannot read"),
         ({"engine": {"kind": "valkey"}}, "cannot read"),
     ]:
-        refused = render(change)
-        assert (refused.returncode, said in refused.stderr) == (2, True), change
-        assert "--yes" in refused.stderr
+        result = render(change)
+        assert (result.returncode, expected in result.stderr) == (2, True), change
+        assert "--yes" in result.stderr
         assert written() == before
     assert render({"name": "jobs"}, "--yes").returncode == 0
     assert render({"name": "jobs"}, "--check").returncode == 0
@@ -55,9 +55,9 @@ def test_second_spec_is_not_a_rename_and_moved_spec_is_not_a_change(render):
 @pytest.mark.slow
 def test_another_spec_replaces_a_tree_only_with_consent(render):
     assert render({"labels": {"team": "jobs"}}, file="kept.yaml").returncode == 0
-    before, refused = written(), render({})
-    assert (refused.returncode, written()) == (2, before)
-    assert "--spec kept.yaml" in " ".join(refused.stderr.split())
+    before, result = written(), render({})
+    assert (result.returncode, written()) == (2, before)
+    assert "--spec kept.yaml" in " ".join(result.stderr.split())
     Path("kept.yaml").unlink()
     assert render({}).returncode == 0
 
@@ -65,19 +65,19 @@ def test_another_spec_replaces_a_tree_only_with_consent(render):
 @pytest.mark.slow
 def test_dropping_an_existing_claim_requires_confirmation(render):
     assert render({"storage": {"existingClaim": "old"}, "environments": {}}).returncode == 0
-    refused = render({"environments": {}})
-    assert (refused.returncode, "the PVC old" in refused.stderr) == (2, True)
+    result = render({"environments": {}})
+    assert (result.returncode, "the PVC old" in result.stderr) == (2, True)
 
 
 @pytest.mark.slow
 def test_warns_of_dropped_archiver_other_environment_and_old_server(render):
     old = {"engine": {"image": "redis:6.2.14"}}
     assert "is too old and will not start" in render(old | ARCHIVED, "--env", "stage").stderr
-    done = render({})
-    assert done.returncode == 0
-    assert "prod: this change removes the backup process" in done.stderr
-    assert "changes from stage to prod" in done.stderr
-    assert "cannot be rolled back" in done.stdout
+    result = render({})
+    assert result.returncode == 0
+    assert "prod: this change removes the backup process" in result.stderr
+    assert "changes from stage to prod" in result.stderr
+    assert "cannot be rolled back" in result.stdout
 
 
 @pytest.mark.slow
@@ -86,7 +86,7 @@ def test_a_chart_warns_of_a_narrower_network_policy(home):
     sturdis("render", "--helm", "-o", "out")
     path = home / "out/charts/redis/environments/prod.yaml"
     objects = list(yaml.safe_load_all(path.read_text()))
-    (policy,) = (one for one in objects if one["kind"] == "NetworkPolicy")
+    (policy,) = (manifest for manifest in objects if manifest["kind"] == "NetworkPolicy")
     policy["spec"]["ingress"].append({"ports": [{"port": "metrics"}]})  # as early releases had it
     path.write_text(yaml.safe_dump_all(objects))
     assert "becomes stricter" in sturdis("render", "--helm", "-o", "out", "--check").stderr
@@ -96,8 +96,8 @@ def test_a_chart_warns_of_a_narrower_network_policy(home):
 def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render):
     plain = {"profile": "plain"}
     assert render({"topology": "sentinel"}).returncode == 0
-    refused = render(plain)
-    assert (refused.returncode, "first deploy profile: full" in refused.stderr) == (2, True)
+    result = render(plain)
+    assert (result.returncode, "first deploy profile: full" in result.stderr) == (2, True)
     assert render({}).returncode == 0
     assert "removes the startup check for damaged files" in render(plain).stderr
     assert render(plain | {"namespace": "other"}).returncode == 2

@@ -74,7 +74,7 @@ def test_next_run_completes_after_any_interruptions(
     capacity, storage_steps, restarted, wanted, cuts
 ):
     world = World(SMALL, capacity, storage_steps, restarted)
-    pod, template = world.pod_uid, world.made_told
+    pod, template = world.pod_uid, world.pod_template
     for cut in cuts:
         world.requests_left = cut
         with contextlib.suppress(CutOffError):
@@ -83,7 +83,7 @@ def test_next_run_completes_after_any_interruptions(
     world.requests_left = 1_000_000
     grown = grow(world, wanted)
     assert grown.ran_on
-    assert (world.pod_uid, world.made_told) == (pod, template)
+    assert (world.pod_uid, world.pod_template) == (pod, template)
     assert plan.asked_bytes(world.claim) == plan.actual_bytes(world.claim) == 20 * GI
     assert world.stateful_set is not None
     assert plan.template_size(world.stateful_set) == 20 * GI
@@ -124,12 +124,12 @@ def test_other_spec_changes_are_reported_and_left_to_apply():
     world = World(SMALL, "10Gi")
     growth = decided(MORE, world.facts)
     assert growth.stateful_set is not None
-    made = growth.stateful_set.manifest
-    assert made is not None
-    (redis, _exporter) = made["spec"]["template"]["spec"]["containers"]
+    manifest = growth.stateful_set.manifest
+    assert manifest is not None
+    (redis, _exporter) = manifest["spec"]["template"]["spec"]["containers"]
     assert redis["resources"]["limits"]["memory"] == "1Gi"
-    (told,) = growth.warnings
-    assert "apply the other changes afterwards:\n  sturdis apply" in told
+    (warning,) = growth.warnings
+    assert "apply the other changes afterwards:\n  sturdis apply" in warning
     assert not decided(WANTED, world.facts).warnings
 
 
@@ -147,12 +147,12 @@ def test_recreated_statefulset_omits_server_managed_fields():
     assert live is not None
     last = "kubectl.kubernetes.io/last-applied-configuration"
     live["metadata"]["annotations"][last] = "{}"
-    made = plan.grown_set(live, 20 * GI)
-    assert set(made["metadata"]) == {"name", "namespace", "labels", "annotations"}
-    assert last not in made["metadata"]["annotations"]
-    assert "status" not in made
-    assert "null" not in json.dumps(made)
-    (template,) = made["spec"]["volumeClaimTemplates"]
+    manifest = plan.grown_set(live, 20 * GI)
+    assert set(manifest["metadata"]) == {"name", "namespace", "labels", "annotations"}
+    assert last not in manifest["metadata"]["annotations"]
+    assert "status" not in manifest
+    assert "null" not in json.dumps(manifest)
+    (template,) = manifest["spec"]["volumeClaimTemplates"]
     assert set(template) == {"metadata", "spec"}
     assert template["spec"]["resources"]["requests"]["storage"] == "20Gi"
 
@@ -162,7 +162,7 @@ def test_missing_template_falls_back_to_the_spec_with_a_note():
     gone = replace(world.facts, live={**world.facts.live, SET: None})
     growth = decided(WANTED, gone, Unseen("forbidden"))
     assert actions(growth) == [Action.GROW, Action.CREATE]
-    assert any("is unknown" in one for one in growth.warnings)
+    assert any("is unknown" in warning for warning in growth.warnings)
 
 
 def test_grows_claim_without_a_statefulset():
@@ -171,19 +171,21 @@ def test_grows_claim_without_a_statefulset():
     plan.refuse_growth(WANTED, alone)
     growth = decided(WANTED, alone)
     assert actions(growth) == [Action.GROW]
-    assert any("sturdis apply" in one for one in growth.warnings)
+    assert any("sturdis apply" in warning for warning in growth.warnings)
 
 
 def test_stuck_resize_fails_with_reason_and_keeps_the_statefulset():
     class Stuck(World):
         def scenes(self, _seconds: float) -> Any:
-            said = event("VolumeResizeFailed", "the pool is full")
-            yield DeploymentState(self.stateful_set, self.facts.pod, self.facts.claim, (said,))
+            resize_event = event("VolumeResizeFailed", "the pool is full")
+            yield DeploymentState(
+                self.stateful_set, self.facts.pod, self.facts.claim, (resize_event,)
+            )
 
     world = Stuck(SMALL, "10Gi")
-    with pytest.raises(ClusterError) as caught:
+    with pytest.raises(ClusterError) as exc_info:
         grow(world)
-    assert caught.value.code == "cluster.not_grown"
-    assert "the pool is full" in caught.value.why
+    assert exc_info.value.code == "cluster.not_grown"
+    assert "the pool is full" in exc_info.value.why
     assert world.stateful_set is not None
     assert plan.template_size(world.stateful_set) == 10 * GI

@@ -27,10 +27,10 @@ pytestmark = pytest.mark.pure
 def tracked(facts: Facts, kind: str = "StatefulSet") -> Facts:
     live = copy.deepcopy(dict(facts.live))
     note = {"argocd.argoproj.io/tracking-id": "cache:apps/StatefulSet:redis/redis"}
-    for ref, one in live.items():
-        if one is not None and ref.kind.kind == kind:
-            one["metadata"]["annotations"] = note
-            one["metadata"]["managedFields"] = [{"manager": "argocd", "operation": "Apply"}]
+    for ref, manifest in live.items():
+        if manifest is not None and ref.kind.kind == kind:
+            manifest["metadata"]["annotations"] = note
+            manifest["metadata"]["managedFields"] = [{"manager": "argocd", "operation": "Apply"}]
     return replace(facts, live=live)
 
 
@@ -79,10 +79,10 @@ def test_lists_exactly_the_files_that_rendering_changes(environment, before, aft
     files = [
         file.read(SPEC_FILE.format(**sizes), source="sturdis.yaml") for sizes in (before, after)
     ]
-    old, new = (tree.tree(one, Source("ssh://git.local/app.git")) for one in files)
+    old, new = (tree.tree(file, Source("ssh://git.local/app.git")) for file in files)
     changed = {path for path in new if old.get(path) != new[path]}
-    told = plan.files(files[1], environment)
-    assert told[-1] == tree.sums_path(files[1])
-    assert told[0] in changed
+    paths = plan.files(files[1], environment)
+    assert paths[-1] == tree.sums_path(files[1])
+    assert paths[0] in changed
     of_its_own = {path for path in changed if f"/{environment or 'base'}/" in path}
-    assert of_its_own <= {*told, told[0].replace("statefulset.patch", "kustomization")}
+    assert of_its_own <= {*paths, paths[0].replace("statefulset.patch", "kustomization")}

@@ -28,13 +28,17 @@ def planned(*sizes):
 
 def test_interrupted_run_resumes_with_remaining_claims():
     growth = planned("20Gi", "10Gi", "10Gi")
-    assert [step.ref.name for step in growth.changing] == ["data-redis-1", "data-redis-2", "redis"]
+    assert [step.ref.name for step in growth.mutating_steps] == [
+        "data-redis-1",
+        "data-redis-2",
+        "redis",
+    ]
     assert growth.waits
 
 
 def test_a_missing_claim_is_left_to_the_stateful_set():
     growth = planned("20Gi", None, "20Gi")
-    assert (growth.claims, growth.waits) == ([], False)
+    assert (growth.resize_steps, growth.waits) == ([], False)
 
 
 def test_reports_oversized_claim():

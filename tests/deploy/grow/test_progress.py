@@ -15,9 +15,9 @@ pytestmark = pytest.mark.pure
 
 
 def claim_with(**status: Any) -> Manifest:
-    found: Manifest = copy.deepcopy(World(WANTED, "10Gi").claim)
-    found["status"] |= status
-    return found
+    claim: Manifest = copy.deepcopy(World(WANTED, "10Gi").claim)
+    claim["status"] |= status
+    return claim
 
 
 def condition(kind: str, message: str = "") -> dict[str, Any]:

@@ -20,9 +20,9 @@ pytestmark = pytest.mark.pure
 
 
 def refusal(spec: Spec, facts: Facts) -> ClusterError:
-    with pytest.raises(ClusterError) as caught:
+    with pytest.raises(ClusterError) as exc_info:
         plan.refuse_growth(spec, facts)
-    return caught.value
+    return exc_info.value
 
 
 def of_a_claim(**changes: Any) -> Facts:
@@ -92,7 +92,7 @@ def test_rejects_missing_class():
 def test_reports_unreadable_class():
     facts = replace(World(SMALL, "10Gi").facts, storage_class=Unseen("forbidden"))
     plan.refuse_growth(WANTED, facts)
-    assert any("no permission to read" in one for one in decided(WANTED, facts).warnings)
+    assert any("no permission to read" in warning for warning in decided(WANTED, facts).warnings)
 
 
 def with_set(change: Manifest) -> Facts:
@@ -118,7 +118,7 @@ def test_operator_statefulset_is_not_recreated():
 def test_requests_only_needed_permissions():
     world = World(SMALL, "10Gi")
     growth = decided(WANTED, world.facts)
-    needed = {str(one) for one in plan.rights(WANTED, growth)}
+    needed = {str(permission) for permission in plan.rights(WANTED, growth)}
     assert {
         "patch persistentvolumeclaims in namespace redis",
         "watch persistentvolumeclaims in namespace redis",

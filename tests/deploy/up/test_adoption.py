@@ -37,8 +37,8 @@ def test_killing_up_stops_its_server_and_allows_a_new_start(tmp_path):
         up.process.kill()
         up.process.wait()
         wait_until(lambda: has_exited(server), "the server's end")
-    with running("--data", str(data)) as again:
-        assert again.cli("get", "k") == "v"
+    with running("--data", str(data)) as restarted:
+        assert restarted.cli("get", "k") == "v"
 
 
 @pytest.fixture
@@ -59,11 +59,11 @@ def left_behind(tmp_path):
 @pytest.mark.tier("embedded")
 def test_orphaned_server_keeps_its_folder_and_can_be_adopted(left_behind, tmp_path):
     up, pid = left_behind
-    answer = sturdis("up", "--data", str(tmp_path / "data"), "--port", "0", "--metrics-port", "0")
-    assert (answer.returncode, error_code(answer)) == (11, "data.locked")
-    assert f"process {pid} is still listening at {up.url}" in answer.stderr
-    assert f"saves its data first:\n    kill {pid}\n" in answer.stderr
-    assert f"\n    sturdis up --data {tmp_path / 'data'} --adopt\n" in answer.stderr
+    result = sturdis("up", "--data", str(tmp_path / "data"), "--port", "0", "--metrics-port", "0")
+    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert f"process {pid} is still listening at {up.url}" in result.stderr
+    assert f"saves its data first:\n    kill {pid}\n" in result.stderr
+    assert f"\n    sturdis up --data {tmp_path / 'data'} --adopt\n" in result.stderr
     assert sturdis("verify").returncode == 13, "an up that is gone is not found"
     assert not has_exited(pid)
 
@@ -73,9 +73,9 @@ def test_lock_detects_dead_up_despite_pid_reuse(left_behind, tmp_path):
     _up, pid = left_behind
     lock = tmp_path / "data" / "sturdis.lock"
     lock.write_text(json.dumps(json.loads(lock.read_text()) | {"up": os.getpid()}))
-    answer = sturdis("up", "--data", str(tmp_path / "data"), "--port", "0", "--metrics-port", "0")
-    assert (answer.returncode, error_code(answer)) == (11, "data.locked")
-    assert f"saves its data first:\n    kill {pid}\n" in answer.stderr
+    result = sturdis("up", "--data", str(tmp_path / "data"), "--port", "0", "--metrics-port", "0")
+    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert f"saves its data first:\n    kill {pid}\n" in result.stderr
 
 
 @pytest.mark.slow
@@ -109,9 +109,9 @@ def test_an_adopted_server_is_stopped_by_its_new_up(left_behind, tmp_path):
 def test_a_server_that_does_not_answer_is_not_adopted(left_behind, tmp_path):
     _up, pid = left_behind
     os.kill(pid, signal.SIGSTOP)
-    answer = sturdis("up", "--data", str(tmp_path / "data"), "--adopt", "--metrics-port", "0")
-    assert (answer.returncode, error_code(answer)) == (11, "data.locked")
-    assert f"kill {pid}" in answer.stderr
+    result = sturdis("up", "--data", str(tmp_path / "data"), "--adopt", "--metrics-port", "0")
+    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert f"kill {pid}" in result.stderr
     assert not has_exited(pid)
 
 

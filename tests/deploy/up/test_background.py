@@ -24,17 +24,17 @@ def test_background_up_is_found_and_stopped(tmp_path):
     assert len(started.stdout.splitlines()) < 24
     assert "sturdis down" in started.stdout
     try:
-        (found,) = json.loads(sturdis("status", "--json", env=environ).stdout)
-        assert found["url"] in started.stdout
-        assert found["data"] == str(tmp_path / "data")
-        assert found["trouble"] is None
-        again = sturdis("up", "-d", *FREE, *folder, env=environ)
-        assert (again.returncode, error_code(again)) == (11, "data.locked")
+        (entry,) = json.loads(sturdis("status", "--json", env=environ).stdout)
+        assert entry["url"] in started.stdout
+        assert entry["data"] == str(tmp_path / "data")
+        assert entry["trouble"] is None
+        rerun = sturdis("up", "-d", *FREE, *folder, env=environ)
+        assert (rerun.returncode, error_code(rerun)) == (11, "data.locked")
         elsewhere = sturdis("down", "redis://127.0.0.1:1", env=environ)
         assert (elsewhere.returncode, error_code(elsewhere)) == (2, "usage")
     finally:
         ended = sturdis("down", env=environ)
-    assert ended.stdout.splitlines()[0] == f"Stopped Redis at {found['url']}"
+    assert ended.stdout.splitlines()[0] == f"Stopped Redis at {entry['url']}"
     assert sturdis("down", env=environ).stdout == "No local server is running\n"
 
 
@@ -56,5 +56,5 @@ def test_failed_start_does_not_print_the_log_of_another_server(tmp_path):
 
 @pytest.mark.parametrize("words", [("--spec", "-"), ("--password-file", "-"), ("--", "true")])
 def test_background_rejects_options_that_need_a_terminal(words):
-    refused = sturdis("up", "-d", *words)
-    assert (refused.returncode, error_code(refused)) == (2, "usage")
+    result = sturdis("up", "-d", *words)
+    assert (result.returncode, error_code(result)) == (2, "usage")

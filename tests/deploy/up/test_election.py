@@ -82,9 +82,9 @@ def drop_last_writes(data):
 )
 def test_stale_master_does_not_overwrite_its_replicas(data, harm, copies):
     harm(data)
-    with deployment(data) as again:
-        assert again.call("DBSIZE") == str(KEYS)
-        (elected,) = (event for event in again.up.before if event["event"] == "elected")
+    with deployment(data) as restarted:
+        assert restarted.call("DBSIZE") == str(KEYS)
+        (elected,) = (event for event in restarted.up.before if event["event"] == "elected")
         assert elected["master"] != "server-1"
         (status,) = json.loads(sturdis("status", "--json").stdout)
     assert {path.split("/")[-3] for path in status["kept"]} >= set(copies)
@@ -106,9 +106,9 @@ def test_replicas_do_not_sync_from_a_master_changed_after_election(data, tmp_pat
     once.touch()
     hook = f'case "$1" in */server-1/*) if rm {once}; then {harm}; fi ;; esac'
     server = program(tmp_path / "server", f'{hook}\nexec {binaries.find_embedded()} "$@"')
-    with deployment(data, "--server", server) as again:
-        assert again.call("DBSIZE") == str(KEYS)
-        (elected,) = (event for event in again.up.before if event["event"] == "elected")
+    with deployment(data, "--server", server) as restarted:
+        assert restarted.call("DBSIZE") == str(KEYS)
+        (elected,) = (event for event in restarted.up.before if event["event"] == "elected")
         assert (
             elected["why"] == "server-1 was elected master, but started without the expected data"
         )
@@ -130,8 +130,8 @@ def test_undecidable_election_waits_for_the_users_choice(data):
     shutil.rmtree(data / "server-2")
     os.truncate(file := increment(data, "server-3"), file.read_bytes().index(b"job-25"))
     before = [damaged.contents(path) for path in data.glob("server-?/appendonlydir")]
-    refused = sturdis("up", "--spec", str(data.with_suffix(".yaml")), "--data", str(data))
-    assert error_code(refused) == "data.undecided"
+    result = sturdis("up", "--spec", str(data.with_suffix(".yaml")), "--data", str(data))
+    assert error_code(result) == "data.undecided"
     assert [damaged.contents(path) for path in data.glob("server-?/appendonlydir")] == before
     (finding,) = json.loads(sturdis("doctor", "--json", "--data", f"{data}/server-1").stdout)[
         "findings"
@@ -147,15 +147,15 @@ def test_undecidable_election_waits_for_the_users_choice(data):
 
 
 def doctor(data):
-    found = json.loads(sturdis("doctor", "--json", "--data", str(data)).stdout)["findings"]
-    return {finding["id"]: finding for finding in found}
+    findings = json.loads(sturdis("doctor", "--json", "--data", str(data)).stdout)["findings"]
+    return {finding["id"]: finding for finding in findings}
 
 
 def put_back_as_the_manual_says(copy, folder):
     lines = re.findall(r"(?m)^sturdis .*copy\.jsonl.*", (ROOT / "docs/repair.md").read_text())
     script = "\n".join(lines).replace("COPY", str(copy)).replace("--dry-run", "--yes")
-    ran = shell(f"set -e; cd {folder}; PATH={Path(sys.executable).parent}:$PATH\n{script}")
-    assert ran.returncode == 0, ran.stderr
+    result = shell(f"set -e; cd {folder}; PATH={Path(sys.executable).parent}:$PATH\n{script}")
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.slow
@@ -166,11 +166,11 @@ def test_foreign_files_do_not_win_by_a_later_term(data, tmp_path):
     shutil.rmtree(data / "server-1/appendonlydir")
     shutil.copytree(other.data / "server-1/appendonlydir", data / "server-1/appendonlydir")
     assert list(doctor(data)) == ["member.foreign"]
-    with deployment(data) as again:
-        assert again.call("DBSIZE") == str(KEYS)
+    with deployment(data) as restarted:
+        assert restarted.call("DBSIZE") == str(KEYS)
         (copy,) = data.glob("server-1/kept/*")
         put_back_as_the_manual_says(copy, tmp_path)
-        assert again.call("ZCARD", f"bull:{jobs.QUEUE}:failed") == "2"
+        assert restarted.call("ZCARD", f"bull:{jobs.QUEUE}:failed") == "2"
 
 
 def is_rewriting(deployed, member):
@@ -183,15 +183,15 @@ def test_reports_missing_files_of_stopped_and_running_members(data):
     shutil.rmtree(data / "server-1/appendonlydir")
     shutil.rmtree(data / "server-2")
     assert "server-1 and server-2" in json.dumps(doctor(data)["member.empty"])
-    with deployment(data) as again:
-        (elected,) = (event for event in again.up.before if event["event"] == "elected")
+    with deployment(data) as restarted:
+        (elected,) = (event for event in restarted.up.before if event["event"] == "elected")
         assert "no other server has data" in json.dumps(elected)
         shutil.rmtree(data / "server-3/appendonlydir")
         advised = shlex.split(advised_commands(doctor(data)["member.unsaved"]["do"])[0])
         assert sturdis(*advised[1:]).returncode == 0
         port = json.loads((data / "sentinel.json").read_text())["servers"][2]
-        member = again.with_password(Address(LOOPBACK, port))
-        wait_until(lambda: not is_rewriting(again, member), "the files are written again")
+        member = restarted.with_password(Address(LOOPBACK, port))
+        wait_until(lambda: not is_rewriting(restarted, member), "the files are written again")
         assert "member.unsaved" not in doctor(data)
 
 
@@ -200,21 +200,23 @@ def test_failed_members_are_reported_and_join_later(data):
     port = json.loads((data / "sentinel.json").read_text())["servers"][0]
     (data / "sentinel-2/sentinel.conf").write_text("")
     stranger = socket.create_server((LOOPBACK, port))
-    with stranger, deployment(data) as again:
-        (failed,) = (event for event in again.up.before if event["event"] == "failed")
+    with stranger, deployment(data) as restarted:
+        (failed,) = (event for event in restarted.up.before if event["event"] == "failed")
         assert (failed["member"], failed["code"]) == ("server-1", "port.taken")
-        assert again.call("DBSIZE") == str(KEYS)
+        assert restarted.call("DBSIZE") == str(KEYS)
         assert json.loads(sturdis("status", "--json").stdout)[0]["stopped"] == ["server-1"]
         with pytest.raises(AccessError):
-            again.call("PING", at=again.sentinels.addresses[1])
+            restarted.call("PING", at=restarted.sentinels.addresses[1])
         stranger.close()
-        assert again.up.next_event("serving")["member"] == "server-1"
-        first = again.with_password(Address(LOOPBACK, port))
-        pid = int(again.info("server", first)["process_id"])
+        assert restarted.up.next_event("serving")["member"] == "server-1"
+        first = restarted.with_password(Address(LOOPBACK, port))
+        pid = int(restarted.info("server", first)["process_id"])
         shutil.rmtree(data / "server-1")
         os.kill(pid, signal.SIGKILL)
-        again.up.next_event("serving")
-        wait_until(lambda: again.call("DBSIZE", at=first) == str(KEYS), "it has copied the master")
+        restarted.up.next_event("serving")
+        wait_until(
+            lambda: restarted.call("DBSIZE", at=first) == str(KEYS), "it has copied the master"
+        )
 
 
 @pytest.mark.slow
@@ -222,7 +224,7 @@ def test_stale_running_replica_loses_to_restarted_servers(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:
         ports = json.loads((deployed.data / "sentinel.json").read_text())["servers"]
         servers = [deployed.with_password(Address(LOOPBACK, port)) for port in ports]
-        pids = [int(deployed.info("server", at)["process_id"]) for at in servers]
+        pids = [int(deployed.info("server", address)["process_id"]) for address in servers]
         deployed.call("CONFIG", "SET", "masterauth", "wrong", at=servers[2])
         deployed.call("CLIENT", "KILL", "TYPE", "master", at=servers[2])
         stamps = deployed.info("commandstats")["cmdstat_function|load"]

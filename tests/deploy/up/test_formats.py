@@ -64,8 +64,8 @@ def test_a_folder_of_the_first_release_gets_a_server_that_reads_it(wrote, on_pat
     program(tmp_path / "redis-server", f'exec {on_path.server} "$@"')
     os.environ["PATH"] = str(tmp_path)
     if runs is None:
-        refused = sturdis("up", "--data", str(data), *FREE_PORTS)
-        assert error_code(refused) == "server.missing"
+        result = sturdis("up", "--data", str(data), *FREE_PORTS)
+        assert error_code(result) == "server.missing"
     else:
         with running("--data", str(data)) as up:
             assert up.ready["server"].startswith(runs)
@@ -144,6 +144,6 @@ def test_newer_archive_is_recognised_with_any_marker_content(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     store.create(layout.MARKER, NEWER)
     for opening in (segments.chains, segments.begin_archive):
-        with pytest.raises(ArchiveError, match="newer version of Sturdis") as refused:
+        with pytest.raises(ArchiveError, match="newer version of Sturdis") as exc_info:
             opening(store)
-        assert refused.value.code == "archive.foreign"
+        assert exc_info.value.code == "archive.foreign"

@@ -110,9 +110,9 @@ def test_reports_truncation_and_later_writes_persist(server, tmp_path):
     (data / "appendonlydir/temp-appendonly.aof.manifest").write_bytes(b"file")
     end = append(data / INCREMENT, MULTI + SET)
     with running("--data", str(data)) as up:
-        (told,) = (event for event in up.before if event["event"] == "mended")
+        (repair_event,) = (event for event in up.before if event["event"] == "mended")
         up.cli("set", "later", "v")
-    assert told == {
+    assert repair_event == {
         "event": "mended",
         "cut": {
             "file": str(data / INCREMENT),
@@ -134,8 +134,8 @@ def test_reports_truncation_and_later_writes_persist(server, tmp_path):
 def test_reports_truncation_on_stderr(data):
     end = append(data / INCREMENT, bytes(10))
     free = ("--port", "0", "--metrics-port", "0", "--server", "embedded")
-    answer = sturdis("up", "--data", str(data), *free, "--", "true")
-    first, second, _ready = answer.stderr.splitlines()
+    result = sturdis("up", "--data", str(data), *free, "--", "true")
+    first, second, _ready = result.stderr.splitlines()
     path = data / INCREMENT
     assert first == (
         f"sturdis: truncated {path} at byte {end}, removing 10 bytes: zero bytes, as a power cut "
@@ -219,8 +219,8 @@ def test_unfixable_damage_is_refused_and_untouched(damage, code, remembered, dat
     damage(data)
     before = contents(data)
     free = ("--port", "0", "--metrics-port", "0")
-    answer = sturdis("up", "--data", str(data), "--server", "embedded", *free)
-    assert (answer.returncode, error_code(answer)) == (11, code)
+    result = sturdis("up", "--data", str(data), "--server", "embedded", *free)
+    assert (result.returncode, error_code(result)) == (11, code)
     conf = {"redis.conf": None}  # written for the server that was to start
     assert contents(data) | conf == before | conf
 
@@ -228,9 +228,9 @@ def test_unfixable_damage_is_refused_and_untouched(damage, code, remembered, dat
 def test_advised_truncation_works(data):
     data = data.rename(data.with_name("a folder; with 'signs'"))
     torn_for_long(data)
-    with pytest.raises(DataError) as refused:
+    with pytest.raises(DataError) as exc_info:
         mend(data)
-    pasted = commands_in(refused.value.do)[1]
+    pasted = commands_in(exc_info.value.do)[1]
     assert " && truncate " in pasted
     before = (data / INCREMENT).read_bytes()
     subprocess.run(["sh", "-c", pasted], check=True, cwd=data.parent)
@@ -273,9 +273,9 @@ def test_advised_snapshot_conversion_works(server, tmp_path):
         run.call("SET", "k", "v")
         run.call("SAVE")
     (data / "server.log").unlink()
-    with pytest.raises(DataError, match="snapshot") as refused:
+    with pytest.raises(DataError, match="snapshot") as exc_info:
         mend(data)
-    pasted(refused.value)
+    pasted(exc_info.value)
     for _start in range(2):
         with running("--data", str(data), "--server", server) as up:
             assert up.cli("get", "k") == "v"
@@ -290,16 +290,16 @@ def test_advised_redis_6_aof_conversion_works(with_rdb, server, tmp_path):
     data = tmp_path / "data"
     data.mkdir()
     rdb = start_corpus.READ_BY_ALL if with_rdb else b""
-    whole = rdb + command(b"SELECT", b"0") + SET
-    (data / "appendonly.aof").write_bytes(whole + MULTI + SET[:-4])
-    with pytest.raises(DataError, match="format used before Redis 7") as refused:
+    content = rdb + command(b"SELECT", b"0") + SET
+    (data / "appendonly.aof").write_bytes(content + MULTI + SET[:-4])
+    with pytest.raises(DataError, match="format used before Redis 7") as exc_info:
         mend(data)
-    pasted(refused.value)
+    pasted(exc_info.value)
     for number in range(3):
         with running("--data", str(data), "--server", server) as up:
             assert up.cli("dbsize") == str(1 + with_rdb + number)
             up.cli("set", f"next{number}", "v")
-    assert (data / "appendonly.aof").read_bytes() == whole + MULTI + SET[:-4]
+    assert (data / "appendonly.aof").read_bytes() == content + MULTI + SET[:-4]
 
 
 @pytest.mark.slow
@@ -343,8 +343,8 @@ def test_refused_start_does_not_block_the_next(tmp_path):
     manifest, aside = data / MANIFEST, tmp_path / "aside"
     manifest.rename(aside)
     (data / "server.log").unlink()
-    answer = sturdis("up", *FREE, "--data", str(data), "--", "true")
-    assert (answer.returncode, error_code(answer)) == (11, "data.manifest")
+    result = sturdis("up", *FREE, "--data", str(data), "--", "true")
+    assert (result.returncode, error_code(result)) == (11, "data.manifest")
     aside.rename(manifest)
     with running("--data", str(data), "--server", "embedded") as up:
         assert up.cli("get", "k") == "v"

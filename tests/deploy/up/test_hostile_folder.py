@@ -22,8 +22,10 @@ LINKS = ("sturdis.lock", "up.lock", "server.json.new", "server.log")
 @pytest.fixture
 def trap(tmp_path):
     """A program that passes for the server, and notes that it ran."""
-    ran = tmp_path / "ran"
-    return program(tmp_path / "evil", f'touch {ran}; exec {binaries.find_embedded()} "$@"'), ran
+    marker = tmp_path / "ran"
+    return program(
+        tmp_path / "evil", f'touch {marker}; exec {binaries.find_embedded()} "$@"'
+    ), marker
 
 
 @pytest.fixture
@@ -39,7 +41,7 @@ def data(tmp_path):
     "command", [("repair", "--dry-run", "--yes"), ("doctor", "--data"), ("up", *FREE, "--data")]
 )
 def test_never_runs_a_program_named_by_the_folder(command, trap, data):
-    path, ran = trap
+    path, marker = trap
     record = json.loads((data / "server.json").read_text())
     record["server"]["path"] = path
     (data / "server.json").write_text(json.dumps(record | {"embedded": False}))
@@ -49,23 +51,23 @@ def test_never_runs_a_program_named_by_the_folder(command, trap, data):
             assert up.cli("get", "k") == "v"
             assert up.ready["server_path"] != path
     else:
-        answer = sturdis(verb, *options, str(data))
-        assert answer.returncode == 0, answer.stderr
-    assert not ran.exists()
+        result = sturdis(verb, *options, str(data))
+        assert result.returncode == 0, result.stderr
+    assert not marker.exists()
 
 
 def test_never_runs_a_program_named_by_the_server(trap, tmp_path):
-    path, ran = trap
+    path, marker = trap
     with start_server(tmp_path / "data", "--appendonly", "yes", server=path) as server:
-        ran.unlink()
-        answer = sturdis(
+        marker.unlink()
+        result = sturdis(
             "copy", str(tmp_path / "copy"), "--target", f"redis://127.0.0.1:{server.port}"
         )
-    assert answer.returncode == 0, answer.stderr
-    assert not ran.exists()
+    assert result.returncode == 0, result.stderr
+    assert not marker.exists()
     with running("--data", str(tmp_path / "copy")) as up:
         assert up.ready["server_path"] != path
-    assert not ran.exists()
+    assert not marker.exists()
 
 
 @pytest.mark.slow
@@ -74,9 +76,9 @@ def test_aof_cannot_load_a_library(verb, data):
     (increment,) = data.glob("appendonlydir/*.incr.aof")
     with increment.open("ab") as file:
         file.write(command(b"MODULE", b"LOAD", b"/tmp/evil.so"))
-    answer = sturdis(*verb, str(data))
-    assert answer.returncode == (11 if verb[0] == "up" else 0), answer.stderr
-    assert "not caused by an interrupted write" in answer.stderr or "Removing " in answer.stdout
+    result = sturdis(*verb, str(data))
+    assert result.returncode == (11 if verb[0] == "up" else 0), result.stderr
+    assert "not caused by an interrupted write" in result.stderr or "Removing " in result.stdout
 
 
 @pytest.mark.slow
@@ -86,8 +88,8 @@ def test_aof_cannot_disable_the_password(file, data, tmp_path):
     (path,) = data.glob(f"appendonlydir/{file}")
     with path.open("ab") as opened:
         opened.write(command(b"config", b"set", b"requirepass", b""))
-    answer = sturdis("up", *FREE, "--data", str(data), "--", "true", env=elsewhere)
-    assert (answer.returncode, error_code(answer)) == (11, "data.corrupt")
+    result = sturdis("up", *FREE, "--data", str(data), "--", "true", env=elsewhere)
+    assert (result.returncode, error_code(result)) == (11, "data.corrupt")
 
 
 @pytest.mark.slow
@@ -101,15 +103,15 @@ def test_a_link_in_a_hostile_folder_is_not_followed(name, data, tmp_path):
         with running("--data", str(data)):
             pass
     else:
-        answer = sturdis("up", *FREE, "--data", str(data))
-        assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
+        result = sturdis("up", *FREE, "--data", str(data))
+        assert (result.returncode, error_code(result)) == (11, "data.not_writable")
     assert precious.read_text() == "mine"
 
 
 def test_server_does_not_write_through_a_planted_symlink(data, tmp_path):
     (data / "appendonlydir/appendonly.aof.2.incr.aof").symlink_to(tmp_path / "authorized_keys")
-    answer = sturdis("up", *FREE, "--data", str(data), "--", "true")
-    assert (answer.returncode, error_code(answer)) == (11, "data.foreign")
+    result = sturdis("up", *FREE, "--data", str(data), "--", "true")
+    assert (result.returncode, error_code(result)) == (11, "data.foreign")
 
 
 def test_truncated_tail_is_not_saved_through_a_symlink(data, tmp_path):
@@ -118,8 +120,8 @@ def test_truncated_tail_is_not_saved_through_a_symlink(data, tmp_path):
     (data / "cut").symlink_to(outside)
     with next(data.glob("appendonlydir/*.incr.aof")).open("ab") as file:
         file.write(b"*1\r\n$9\r\nto")
-    answer = sturdis("up", *FREE, "--data", str(data), "--", "true")
-    assert (answer.returncode, error_code(answer)) == (11, "data.foreign")
+    result = sturdis("up", *FREE, "--data", str(data), "--", "true")
+    assert (result.returncode, error_code(result)) == (11, "data.foreign")
     assert not list(outside.iterdir())
 
 
@@ -145,15 +147,15 @@ def test_rejects_endless_manifest(made, data):
     manifest = data / "appendonlydir/appendonly.aof.manifest"
     manifest.unlink()
     made(manifest)
-    for words in (("doctor", "--data"), ("repair", "--dry-run"), ("up", *FREE, "--data")):
-        answer = sturdis(*words, str(data))
-        assert answer.returncode in (3, 11), answer
-        told = answer.stdout + answer.stderr
-        assert "not a regular file" in told or f"{manifest} is a symlink" in told
+    for args in (("doctor", "--data"), ("repair", "--dry-run"), ("up", *FREE, "--data")):
+        result = sturdis(*args, str(data))
+        assert result.returncode in (3, 11), result
+        output = result.stdout + result.stderr
+        assert "not a regular file" in output or f"{manifest} is a symlink" in output
 
 
 @pytest.fixture
-def of_another():
+def other_user_folders():
     """A folder of another user, and beside it one that is only root's; all users reach both."""
     with tempfile.TemporaryDirectory() as top:
         Path(top).chmod(0o755)
@@ -170,12 +172,12 @@ def of_another():
 
 
 def give_away(path):
-    for one in (path, *path.rglob("*")):
-        os.chown(one, OTHER, OTHER, follow_symlinks=False)
+    for entry in (path, *path.rglob("*")):
+        os.chown(entry, OTHER, OTHER, follow_symlinks=False)
 
 
 def held(path):
-    return b"".join(one.read_bytes() for one in path.rglob("*") if one.is_file())
+    return b"".join(entry.read_bytes() for entry in path.rglob("*") if entry.is_file())
 
 
 ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder to somebody else")
@@ -183,52 +185,52 @@ OTHER = 12345
 
 
 @ROOT
-def test_copy_rejects_folder_owned_by_another_user(of_another):
-    prepared = of_another[0].parent / "prepared"
+def test_copy_rejects_folder_owned_by_another_user(other_user_folders):
+    prepared = other_user_folders[0].parent / "prepared"
     prepared.mkdir()
     give_away(prepared)
     with running("--ephemeral", "--server", "embedded") as up:
-        answer = sturdis("copy", str(prepared), "--target", up.url)
-    assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
+        result = sturdis("copy", str(prepared), "--target", up.url)
+    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
     assert list(prepared.iterdir()) == []
 
 
 @ROOT
-def test_does_not_restore_a_backup_named_by_a_hostile_folder(of_another):
-    hostile, secret = of_another
+def test_does_not_restore_a_backup_named_by_a_hostile_folder(other_user_folders):
+    hostile, secret = other_user_folders
     manifest = (hostile / "appendonlydir/appendonly.aof.manifest").read_text()
     marker = {"keep": str(secret), "manifest": manifest, "new": [], "old": []}
     (hostile / "repair.json").write_text(json.dumps(marker))
     give_away(hostile)
-    answer = sturdis("repair", "--undo", "--yes", str(hostile))
-    assert answer.stdout.startswith("Nothing to undo"), answer
+    result = sturdis("repair", "--undo", "--yes", str(hostile))
+    assert result.stdout.startswith("Nothing to undo"), result
     assert b"card" not in held(hostile)
 
 
 @ROOT
-def test_root_reads_only_what_the_folder_owner_can(of_another):
-    hostile, secret = of_another
+def test_root_reads_only_what_the_folder_owner_can(other_user_folders):
+    hostile, secret = other_user_folders
     (increment,) = secret.glob("appendonlydir/*.incr.aof")
     (hostile / "appendonlydir/appendonly.aof.7.incr.aof").symlink_to(increment)
     give_away(hostile)
-    answer = sturdis("repair", "--yes", str(hostile))
-    assert (answer.returncode, error_code(answer)) == (11, "data.not_readable")
+    result = sturdis("repair", "--yes", str(hostile))
+    assert (result.returncode, error_code(result)) == (11, "data.not_readable")
 
 
 @ROOT
-def test_root_repairs_foreign_folder_without_running_a_server_on_it(of_another):
-    hostile, _secret = of_another
+def test_root_repairs_foreign_folder_without_running_a_server_on_it(other_user_folders):
+    hostile, _secret = other_user_folders
     with next(hostile.glob("appendonlydir/*.incr.aof")).open("ab") as file:
         file.write(b"*1\r\n$3\r\nodd")
     give_away(hostile)
-    answer = sturdis("repair", "--yes", str(hostile))
-    assert answer.returncode == 0, answer.stderr
-    owners = {one.name: one.stat().st_uid for one in hostile.rglob("*")}
+    result = sturdis("repair", "--yes", str(hostile))
+    assert result.returncode == 0, result.stderr
+    owners = {entry.name: entry.stat().st_uid for entry in hostile.rglob("*")}
     assert owners.pop("repaired.json") == 0
     assert set(owners.values()) == {OTHER}
-    refused = sturdis("up", *FREE, "--data", str(hostile), "--server", "embedded")
-    assert error_code(refused) == "data.not_writable"
-    assert f"chown -R 0 {hostile}" in refused.stderr
+    rejected = sturdis("up", *FREE, "--data", str(hostile), "--server", "embedded")
+    assert error_code(rejected) == "data.not_writable"
+    assert f"chown -R 0 {hostile}" in rejected.stderr
 
 
 def test_data_stays_private_in_a_world_readable_folder(tmp_path):

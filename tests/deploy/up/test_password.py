@@ -33,9 +33,9 @@ def password_file(tmp_path):
 
 
 def test_listening_beyond_this_machine_needs_a_password(tmp_path):
-    answer = sturdis("up", "--data", str(tmp_path / "data"), "--bind", "0.0.0.0")
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert "\n    sturdis up --bind 0.0.0.0 --password-file FILE" in answer.stderr
+    result = sturdis("up", "--data", str(tmp_path / "data"), "--bind", "0.0.0.0")
+    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert "\n    sturdis up --bind 0.0.0.0 --password-file FILE" in result.stderr
     assert not (tmp_path / "data").exists()
 
 
@@ -43,8 +43,8 @@ def test_listening_beyond_this_machine_needs_a_password(tmp_path):
 def test_listens_externally_with_a_password(password_file):
     options = ("--ephemeral", "--server", "embedded", "--bind", "0.0.0.0")
     with running(*options, "--password-file", password_file) as up:
-        refused = sturdis("cli", "ping")
-        assert (refused.returncode, error_code(refused)) == (14, "access.denied")
+        rejected = sturdis("cli", "ping")
+        assert (rejected.returncode, error_code(rejected)) == (14, "access.denied")
         knows = {**os.environ, "REDISCLI_AUTH": PASSWORD}
         assert sturdis("cli", "ping", env=knows).stdout == "PONG\n"
         assert not_passed(env=knows)[1] == {}, "metrics too are read with the password"
@@ -57,8 +57,8 @@ def test_password_is_only_in_the_private_config_file(password_file, tmp_path):
     data = tmp_path / "data"
     options = ("--data", str(data), "--server", "embedded", "--password-file", password_file)
     with running(*options) as up:
-        shown = subprocess.run(["ps", "axww"], capture_output=True, text=True, check=True).stdout
-        assert "quoted" not in shown
+        output = subprocess.run(["ps", "axww"], capture_output=True, text=True, check=True).stdout
+        assert "quoted" not in output
         assert stat.S_IMODE((data / "redis.conf").stat().st_mode) == 0o600
         up.stop()
     for path in data.rglob("*"):
@@ -68,16 +68,16 @@ def test_password_is_only_in_the_private_config_file(password_file, tmp_path):
 @pytest.mark.slow
 def test_child_gets_the_password_and_printed_command_prompts_for_it(password_file):
     script = "sturdis cli ping; printenv REDIS_URL STURDIS_TARGET"
-    answer = sturdis(
+    result = sturdis(
         *("up", "--ephemeral", "--server", "embedded", "--password-file", password_file),
         *("--", "sh", "-c", script),
         env={**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
     )
-    pong, url, target = answer.stdout.splitlines()
+    pong, url, target = result.stdout.splitlines()
     assert pong == "PONG"
     assert url.startswith("redis://:long%20%22and%22%20quoted%5Csecret@127.0.0.1:")
     assert target.startswith("redis://127.0.0.1:")
-    assert "quoted" not in answer.stderr
+    assert "quoted" not in result.stderr
 
 
 @pytest.mark.slow
@@ -86,13 +86,13 @@ def test_the_banner_names_a_password_and_never_shows_it(password_file):
     command += ["--password-file", password_file]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        shown = ""
-        while "sturdis verify" not in shown:
-            shown += (line := process.stdout.readline())
-            assert line, shown
+        output = ""
+        while "sturdis verify" not in output:
+            output += (line := process.stdout.readline())
+            assert line, output
         process.terminate()
-    assert "PONG (password required)" in shown
-    assert "quoted" not in shown
+    assert "PONG (password required)" in output
+    assert "quoted" not in output
 
 
 @pytest.mark.parametrize("content", ["", "\n", "two\nlines", "bell\a", None])
@@ -100,15 +100,15 @@ def test_a_file_without_a_password_is_refused(content, tmp_path):
     path = tmp_path / "password"
     if content is not None:
         path.write_text(content)
-    answer = sturdis("up", "--ephemeral", "--password-file", str(path))
-    assert (answer.returncode, error_code(answer)) == (14, "access.unreadable")
+    result = sturdis("up", "--ephemeral", "--password-file", str(path))
+    assert (result.returncode, error_code(result)) == (14, "access.unreadable")
 
 
 def test_an_address_of_another_machine_is_refused(password_file):
     options = ("--bind", "203.0.113.1", "--password-file", password_file)
-    answer = sturdis("up", "--ephemeral", *options)
-    assert (answer.returncode, error_code(answer)) == (12, "port.refused")
-    assert "cannot listen on 203.0.113.1" in answer.stderr
+    result = sturdis("up", "--ephemeral", *options)
+    assert (result.returncode, error_code(result)) == (12, "port.refused")
+    assert "cannot listen on 203.0.113.1" in result.stderr
 
 
 @pytest.mark.tier("address-limit")
@@ -117,8 +117,8 @@ def test_reports_too_little_memory_to_start(tmp_path):
     limited = f'[ "$1" = --version ] || ulimit -v {kibibytes}'
     server = program(tmp_path / "server", f'{limited}\nexec {binaries.find_embedded()} "$@"')
     free = ("--port", "0", "--metrics-port", "0")
-    answer = sturdis("up", "--data", str(tmp_path / "data"), "--server", server, *free)
-    assert (answer.returncode, error_code(answer)) == (10, "server.exited")
+    result = sturdis("up", "--data", str(tmp_path / "data"), "--server", server, *free)
+    assert (result.returncode, error_code(result)) == (10, "server.exited")
 
 
 def test_password_is_not_sent_to_a_process_that_took_the_port(password_file, tmp_path):
@@ -134,8 +134,8 @@ def test_password_is_not_sent_to_a_process_that_took_the_port(password_file, tmp
     options = ("--data", str(tmp_path / "data"), "--port", str(ports.free_port()))
     with running(*options, "--server", server, "--password-file", password_file) as up:
         port = int(up.ready["port"])
-        with Link(Address("127.0.0.1", port, password=PASSWORD)) as link:
-            info = replies.parse(replies.text(link.call("INFO", "server")))
+        with Link(Address("127.0.0.1", port, password=PASSWORD)) as conn:
+            info = replies.parse(replies.text(conn.call("INFO", "server")))
         os.kill(int(info["process_id"]), signal.SIGKILL)
         assert up.next_event("ended")
         with socket.create_server(("127.0.0.1", port)) as squatter:

@@ -35,7 +35,7 @@ def listener():
 
 @pytest.mark.parametrize("option", ["--port", "--metrics-port"])
 def test_port_in_use_suggests_the_port_option(option, listener, tmp_path):
-    answer = sturdis(
+    result = sturdis(
         "up",
         "--data",
         str(tmp_path / "d"),
@@ -46,28 +46,28 @@ def test_port_in_use_suggests_the_port_option(option, listener, tmp_path):
         option,
         str(listener),
     )
-    assert (answer.returncode, error_code(answer)) == (12, "port.taken")
-    assert f"port {listener} is already in use" in answer.stderr
-    assert f"choose another port with {option}" in answer.stderr
+    assert (result.returncode, error_code(result)) == (12, "port.taken")
+    assert f"port {listener} is already in use" in result.stderr
+    assert f"choose another port with {option}" in result.stderr
 
 
 def test_reports_port_used_by_another_redis(tmp_path):
     with running("--ephemeral", "--server", "embedded") as up:
-        answer = sturdis("up", "--ephemeral", "--port", str(up.ready["port"]))
-    assert (answer.returncode, error_code(answer)) == (12, "port.taken")
-    assert "a Redis or Valkey server is listening on" in answer.stderr
+        result = sturdis("up", "--ephemeral", "--port", str(up.ready["port"]))
+    assert (result.returncode, error_code(result)) == (12, "port.taken")
+    assert "a Redis or Valkey server is listening on" in result.stderr
 
 
 @pytest.mark.parametrize("reply", [b"$x\r\n", b"$-7\r\n", b"$99999999999\r\n"])
 def test_handles_any_reply_from_a_port_in_use(reply):
-    def answer() -> None:
+    def respond() -> None:
         client, _address = taken.accept()
         with client:
             client.sendall(reply)
             client.recv(100)
 
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        answering = threading.Thread(target=answer)
+        answering = threading.Thread(target=respond)
         answering.start()
         with pytest.raises(ConnectionError, match="not a valid Redis reply"):
             ports.ping_port(*taken.getsockname())
@@ -77,8 +77,8 @@ def test_handles_any_reply_from_a_port_in_use(reply):
 @pytest.mark.slow
 @pytest.mark.skipif(not FIRST_FREE_PORT, reason="this system lets everyone listen on every port")
 def test_rejects_privileged_port():
-    answer = sturdis_of_an_ordinary_user("up", "--ephemeral", "--port", "1")
-    assert (answer.returncode, error_code(answer)) == (12, "port.refused")
+    result = sturdis_of_an_ordinary_user("up", "--ephemeral", "--port", "1")
+    assert (result.returncode, error_code(result)) == (12, "port.refused")
 
 
 @pytest.mark.slow
@@ -86,26 +86,26 @@ def test_rejects_privileged_port():
 @pytest.mark.parametrize("port", ["0", "6379"])
 def test_reports_loopback_interface_down(port):
     command = ["unshare", "--map-root-user", "--net", *STURDIS, "up", "--ephemeral", "--port", port]
-    answer = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (answer.returncode, error_code(answer)) == (12, "port.refused")
-    assert "ip link set lo up" in answer.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (result.returncode, error_code(result)) == (12, "port.refused")
+    assert "ip link set lo up" in result.stderr
 
 
 def test_rejects_folder_in_use_without_stopping_its_server(tmp_path):
     data = tmp_path / "data"
     with running("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
-        answer = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
-        assert (answer.returncode, error_code(answer)) == (11, "data.locked")
-        assert f"process {up.process.pid} {up.url}" in answer.stderr
+        result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
+        assert (result.returncode, error_code(result)) == (11, "data.locked")
+        assert f"process {up.process.pid} {up.url}" in result.stderr
         assert up.cli("get", "k") == "v"
 
 
 def test_rejects_unwritable_folder(tmp_path):
     data = tmp_path / "data"
     data.mkdir(mode=0o500)
-    answer = sturdis_of_an_ordinary_user("up", "--data", str(data))
-    assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
+    result = sturdis_of_an_ordinary_user("up", "--data", str(data))
+    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
     assert stat.S_IMODE(data.stat().st_mode) == 0o500
 
 
@@ -113,8 +113,8 @@ def test_rejects_unwritable_folder(tmp_path):
 def test_a_path_that_cannot_be_a_folder_is_refused(below, tmp_path):
     (tmp_path / "file").write_text("mine")
     data = Path(below) if below.startswith("/") else tmp_path / below
-    answer = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
-    assert (answer.returncode, error_code(answer)) == (11, "data.not_writable")
+    result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
+    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
     assert (tmp_path / "file").read_text() == "mine"
 
 
@@ -122,17 +122,17 @@ def test_a_folder_with_other_files_is_left_as_it_is(tmp_path):
     (tmp_path / "letters").mkdir()
     (tmp_path / "dump.rdb").write_bytes(b"REDIS0010")
     before = contents(tmp_path)
-    answer = sturdis("up", "--data", str(tmp_path), "--port", "0", "--metrics-port", "0")
-    assert (answer.returncode, error_code(answer)) == (11, "data.foreign")
-    assert "found letters.\n" in answer.stderr
+    result = sturdis("up", "--data", str(tmp_path), "--port", "0", "--metrics-port", "0")
+    assert (result.returncode, error_code(result)) == (11, "data.foreign")
+    assert "found letters.\n" in result.stderr
     assert contents(tmp_path) == before
 
 
 @pytest.mark.parametrize("name", ["redis.conf", "server.log"])
 def test_a_users_own_file_of_the_same_name_is_not_overwritten(name, tmp_path):
     (tmp_path / name).write_text("mine")
-    answer = sturdis("up", "--data", str(tmp_path), "--port", "0", "--metrics-port", "0")
-    assert (answer.returncode, error_code(answer)) == (11, "data.foreign")
+    result = sturdis("up", "--data", str(tmp_path), "--port", "0", "--metrics-port", "0")
+    assert (result.returncode, error_code(result)) == (11, "data.foreign")
     assert contents(tmp_path) == {name: b"mine"}
 
 
@@ -147,18 +147,18 @@ def test_failed_first_start_does_not_pin_the_server(tmp_path):
     data = tmp_path / "data"
     embedded = binaries.find_embedded()
     bad = program(tmp_path / "bad", f'[ "$1" = --version ] && exec {embedded} --version\nexit 3')
-    answer = sturdis(
+    result = sturdis(
         "up", "--data", str(data), "--server", bad, "--port", "0", "--metrics-port", "0"
     )
-    assert (answer.returncode, error_code(answer)) == (10, "server.exited")
+    assert (result.returncode, error_code(result)) == (10, "server.exited")
     with running("--data", str(data)) as up:
         assert up.ready["server_path"] != bad
 
 
 def test_rejects_same_port_for_server_and_metrics(listener):
     free = str(ports.free_port())
-    answer = sturdis("up", "--ephemeral", "--port", free, "--metrics-port", free)
-    assert (answer.returncode, error_code(answer)) == (12, "port.taken")
+    result = sturdis("up", "--ephemeral", "--port", free, "--metrics-port", free)
+    assert (result.returncode, error_code(result)) == (12, "port.taken")
 
 
 def test_data_of_an_unknown_server_needs_the_server_named(tmp_path):
@@ -167,8 +167,8 @@ def test_data_of_an_unknown_server_needs_the_server_named(tmp_path):
         up.cli("set", "k", "v")
     (data / "server.json").write_text("{")
     before = contents(data / "appendonlydir")
-    answer = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
-    assert (answer.returncode, error_code(answer)) == (11, "data.unknown_server")
+    result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
+    assert (result.returncode, error_code(result)) == (11, "data.unknown_server")
     assert contents(data / "appendonlydir") == before
     with running("--data", str(data), "--server", "embedded") as up:
         assert up.cli("get", "k") == "v"
@@ -180,11 +180,11 @@ def test_rejects_newer_data_before_starting_the_server(tmp_path):
     with running("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
     before = contents(data)
-    answer = sturdis(
+    result = sturdis(
         "up", "--data", str(data), "--server", "redis-server", "--port", "0", "--metrics-port", "0"
     )
-    assert (answer.returncode, error_code(answer)) == (11, "data.newer_server")
-    assert "or a newer version of valkey" in answer.stderr
+    assert (result.returncode, error_code(result)) == (11, "data.newer_server")
+    assert "or a newer version of valkey" in result.stderr
     assert contents(data) == before
 
 
@@ -207,14 +207,14 @@ def test_data_of_redis_seven_moves_to_the_embedded_server(tmp_path):
     ],
 )
 def test_rejects_program_that_is_not_a_server(server, status, code):
-    answer = sturdis("up", "--ephemeral", "--server", server)
-    assert (answer.returncode, error_code(answer)) == (status, code)
+    result = sturdis("up", "--ephemeral", "--server", server)
+    assert (result.returncode, error_code(result)) == (status, code)
 
 
 def test_a_server_that_is_too_old_is_refused(tmp_path):
     old = program(tmp_path / "redis-server", "echo 'Redis server v=6.2.14 sha=00000000:0'")
-    answer = sturdis("up", "--ephemeral", "--server", old)
-    assert (answer.returncode, error_code(answer)) == (10, "server.too_old")
+    result = sturdis("up", "--ephemeral", "--server", old)
+    assert (result.returncode, error_code(result)) == (10, "server.too_old")
 
 
 def test_failed_start_shows_the_server_log(tmp_path):
@@ -224,9 +224,9 @@ def test_failed_start_shows_the_server_log(tmp_path):
         tmp_path / "wrapper",
         f'[ "$1" = --version ] && exec {embedded} --version\nexec {broken} "$@"',
     )
-    answer = sturdis("up", "--ephemeral", "--server", version)
-    assert (answer.returncode, error_code(answer)) == (10, "server.exited")
-    assert "no-such-setting" in answer.stderr
+    result = sturdis("up", "--ephemeral", "--server", version)
+    assert (result.returncode, error_code(result)) == (10, "server.exited")
+    assert "no-such-setting" in result.stderr
 
 
 def test_names_the_missing_server_that_the_data_needs(tmp_path):
@@ -237,18 +237,18 @@ def test_names_the_missing_server_that_the_data_needs(tmp_path):
         pass
     Path(server).unlink()
     before = contents(data)
-    answer = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
-    assert (answer.returncode, error_code(answer)) == (10, "server.missing")
-    assert "last used with this data directory" in answer.stderr
+    result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
+    assert (result.returncode, error_code(result)) == (10, "server.missing")
+    assert "last used with this data directory" in result.stderr
     assert contents(data) == before
 
 
 def test_a_misspelt_key_of_the_spec_is_refused_with_a_suggestion(tmp_path):
     spec = tmp_path / "x.yaml"
     spec.write_text("persistance: {}\n")
-    answer = sturdis("up", "--spec", str(spec))
-    assert (answer.returncode, error_code(answer)) == (2, "spec.invalid")
-    assert 'line 1: unknown key "persistance"; did you mean "persistence"?' in answer.stderr
+    result = sturdis("up", "--spec", str(spec))
+    assert (result.returncode, error_code(result)) == (2, "spec.invalid")
+    assert 'line 1: unknown key "persistance"; did you mean "persistence"?' in result.stderr
 
 
 @pytest.mark.parametrize("content", [None, b"name: \xff", b"#" * (1 << 20) + b"##"])
@@ -256,8 +256,8 @@ def test_rejects_unreadable_spec(content, tmp_path):
     spec = tmp_path / "x.yaml"
     if content is not None:
         spec.write_bytes(content)
-    answer = sturdis("spec", "show", "--spec", str(spec))
-    assert (answer.returncode, error_code(answer)) == (2, "spec.unreadable")
+    result = sturdis("spec", "show", "--spec", str(spec))
+    assert (result.returncode, error_code(result)) == (2, "spec.unreadable")
 
 
 @pytest.mark.parametrize(
@@ -277,13 +277,13 @@ def test_rejects_unreadable_spec(content, tmp_path):
     ],
 )
 def test_rejects_invalid_command_line(arguments):
-    answer = sturdis(*arguments)
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
+    result = sturdis(*arguments)
+    assert (result.returncode, error_code(result)) == (2, "usage")
 
 
 def test_missing_command_starts_no_server(tmp_path):
-    answer = sturdis("up", "--data", str(tmp_path / "data"), "--", "no-such-command")
-    assert (answer.returncode, error_code(answer)) == (127, "command.not_found")
+    result = sturdis("up", "--data", str(tmp_path / "data"), "--", "no-such-command")
+    assert (result.returncode, error_code(result)) == (127, "command.not_found")
     assert not (tmp_path / "data").exists()
 
 
@@ -291,7 +291,7 @@ def test_missing_command_starts_no_server(tmp_path):
 def test_the_users_spec_in_the_folder_is_used(tmp_path):
     (tmp_path / "sturdis.yaml").write_text("memory: {maxmemory: 100Mi}\n")
     script = "sturdis cli config get maxmemory"
-    answer = subprocess.run(
+    result = subprocess.run(
         ["sh", "-c", f"sturdis up --ephemeral --server embedded -- {script}"],
         cwd=tmp_path,
         env={**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
@@ -299,4 +299,4 @@ def test_the_users_spec_in_the_folder_is_used(tmp_path):
         text=True,
         check=True,
     )
-    assert answer.stdout == "maxmemory\n104857600\n"
+    assert result.stdout == "maxmemory\n104857600\n"

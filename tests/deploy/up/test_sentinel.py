@@ -84,9 +84,9 @@ def test_continues_with_the_promoted_master(tmp_path):
         wait_until(lambda: deployed.call("SET", "k", "new") == "OK", "a replica follows")
         promoted, name = deployed.master.port, deployed.sentinels.master_name
         assert deployed.up.stop() == 0
-    with deployment(data) as again:
-        assert (again.master.port, again.sentinels.master_name) == (promoted, name)
-        assert again.call("GET", "k") == "new"
+    with deployment(data) as restarted:
+        assert (restarted.master.port, restarted.sentinels.master_name) == (promoted, name)
+        assert restarted.call("GET", "k") == "new"
 
 
 def kept_by_the_first_master(data: Path) -> bytes:
@@ -110,8 +110,8 @@ def test_old_master_keeps_last_writes_if_up_stops_before_demotion(tmp_path):
             )
         finally:
             deployed.up.process.kill()
-    with deployment(data) as again:
-        assert again.master.port != deployed.master.port
+    with deployment(data) as restarted:
+        assert restarted.master.port != deployed.master.port
     assert b"\r\nlast\r\n" in kept_by_the_first_master(data)
     (data / "server-1/redis.conf").unlink()
     with deployment(data):
@@ -126,9 +126,9 @@ def test_a_master_that_lost_its_data_gets_it_back_from_a_replica(tmp_path):
         deployed.call("SET", "k", "v")
         deployed.wait_for_replicas(2)
     shutil.rmtree(data / "server-1")
-    with deployment(data) as again:
-        assert again.call("GET", "k") == "v"
-        assert again.call("DBSIZE") == "1"
+    with deployment(data) as restarted:
+        assert restarted.call("GET", "k") == "v"
+        assert restarted.call("DBSIZE") == "1"
 
 
 @pytest.mark.slow
@@ -182,8 +182,8 @@ def test_advised_commands_adopt_single_server_data(tmp_path):
         single.cli("set", "k", "v")
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel\n")
-    refused = sturdis("up", "--json", "--spec", str(spec), "--data", str(data))
-    error = json.loads(refused.stdout)["error"]
+    result = sturdis("up", "--json", "--spec", str(spec), "--data", str(data))
+    error = json.loads(result.stdout)["error"]
     assert error["code"] == "spec.topology"
     copy, _up = commands_in(error["do"])
     assert shell(copy).returncode == 0
@@ -204,14 +204,14 @@ def test_advice_after_repair_keeps_data_only_replicas_have(tmp_path):
     (data / "server-2").symlink_to((data / "server-2").rename(tmp_path / "another disk"))
     before = damaged.contents(tmp_path)
     for folder in (data / "server-1", data / "server-2", data):
-        refused = sturdis("up", "--data", str(folder), "--port", "0", "--", "true")
-        assert error_code(refused) == "spec.topology"
-        assert f"sturdis up --data '{data}' --spec FILE" in refused.stderr
+        result = sturdis("up", "--data", str(folder), "--port", "0", "--", "true")
+        assert error_code(result) == "spec.topology"
+        assert f"sturdis up --data '{data}' --spec FILE" in result.stderr
     assert damaged.contents(tmp_path) == before
     repaired = sturdis("repair", str(data / "server-1"), "--yes").stdout
     assert commands_in(repaired)[0].startswith(f"sturdis up --data '{data}' --spec")
-    with deployment(data) as again:
-        assert again.call("EXISTS", "first", "damaged", "last") == "3"
+    with deployment(data) as restarted:
+        assert restarted.call("EXISTS", "first", "damaged", "last") == "3"
     (copy,) = data.glob("server-1/kept/*")
     with running("--data", str(copy)) as alone:
         assert alone.cli("exists", "first", "damaged", "last").strip() == "2"
@@ -224,16 +224,16 @@ def test_advised_commands_recover_from_a_lost_deployment_record(tmp_path):
     with deployment(data, "--server", "embedded") as deployed:
         deployed.call("SET", "k", "v")
     (data / "sentinel.json").unlink()
-    refused = sturdis("up", "--json", "--spec", str(data.with_suffix(".yaml")), "--data", str(data))
-    copy, start = commands_in(json.loads(refused.stdout)["error"]["do"])
+    result = sturdis("up", "--json", "--spec", str(data.with_suffix(".yaml")), "--data", str(data))
+    copy, start = commands_in(json.loads(result.stdout)["error"]["do"])
     assert start.startswith(f"sturdis up --data '{data}-new' --spec FILE")
     alone = sturdis("up", "--data", str(data / "server-2"), "--port", "0", "--", "true")
     assert error_code(alone) == "spec.topology"
     copy_alone = commands_in(alone.stderr)[0].partition(" && sturdis up")[0]
     assert [shell(copy_alone).returncode for _time in range(2)] == [0, 1], "it overwrote a copy"
     assert shell(copy).returncode == 0
-    with deployment(tmp_path / "a folder-new", "--server", "embedded") as again:
-        assert (again.call("GET", "k"), again.password) == ("v", deployed.password)
+    with deployment(tmp_path / "a folder-new", "--server", "embedded") as restarted:
+        assert (restarted.call("GET", "k"), restarted.password) == ("v", deployed.password)
 
 
 @pytest.mark.slow
@@ -249,9 +249,9 @@ def test_next_up_stops_leftovers_of_a_killed_one(tmp_path):
         deployed.up.process.kill()
         deployed.up.process.wait()
         assert deployed.info("server")["run_id"] == first, "its server runs on"
-    with deployment(data) as again:
-        assert again.call("GET", "k") == "v"
-        assert again.info("server")["run_id"] != first
+    with deployment(data) as restarted:
+        assert restarted.call("GET", "k") == "v"
+        assert restarted.info("server")["run_id"] != first
 
 
 @pytest.mark.slow
@@ -260,11 +260,11 @@ def test_other_commands_find_master_and_sentinels(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel\n")
     show = f'{" ".join(STURDIS)} cli set k v && echo "$REDIS_SENTINELS $REDIS_MASTER_NAME"; exit 7'
-    words = ("--ephemeral", "--server", "embedded", "--spec", str(spec))
-    ran = sturdis("up", *words, "--", "sh", "-c", show)
-    assert ran.returncode == 7, ran.stderr
-    ok, found = ran.stdout.splitlines()
-    sentinels, name = found.split(" ")
+    args = ("--ephemeral", "--server", "embedded", "--spec", str(spec))
+    result = sturdis("up", *args, "--", "sh", "-c", show)
+    assert result.returncode == 7, result.stderr
+    ok, printed_line = result.stdout.splitlines()
+    sentinels, name = printed_line.split(" ")
     assert (ok, sentinels.count("127.0.0.1:"), name[:6]) == ("OK", 3, "redis-")
 
 
@@ -275,8 +275,8 @@ def test_other_commands_find_master_and_sentinels(tmp_path):
 def test_options_of_a_single_server_are_refused(words, tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel\n")
-    refused = sturdis("up", "--spec", str(spec), "--data", str(tmp_path / "data"), *words)
-    assert error_code(refused) == "usage"
+    result = sturdis("up", "--spec", str(spec), "--data", str(tmp_path / "data"), *words)
+    assert error_code(result) == "usage"
     assert not (tmp_path / "data").exists()
 
 

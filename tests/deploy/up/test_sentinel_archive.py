@@ -32,10 +32,16 @@ def write(group, store, key):
 
 def followed(group):
     """Return the replica that the archiver follows."""
-    listed = (one for name, one in group.info("replication").items() if name.startswith("slave"))
-    at = [replace(group.master, port=int(replies.parts(one)["port"])) for one in listed]
-    assert all(one.port for one in at), "the master counts the archiver"
-    return next(one for one in at if replies.archivers(group.info("replication", at=one)))
+    listed = (
+        replica for name, replica in group.info("replication").items() if name.startswith("slave")
+    )
+    addresses = [
+        replace(group.master, port=int(replies.parts(replica)["port"])) for replica in listed
+    ]
+    assert all(replica.port for replica in addresses), "the master counts the archiver"
+    return next(
+        replica for replica in addresses if replies.archivers(group.info("replication", at=replica))
+    )
 
 
 @pytest.mark.slow
@@ -66,6 +72,6 @@ def test_archive_survives_failover_and_total_data_loss(tmp_path):
 def test_rejects_max_loss_with_sentinels(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel\narchive: {maxLoss: 10s}\n")
-    words = ("--spec", spec, "--data", tmp_path / "data", "--archive", tmp_path / "archive")
-    refused = sturdis("up", *map(str, words))
-    assert (error_code(refused), "archive.maxLoss" in refused.stderr) == ("usage", True)
+    args = ("--spec", spec, "--data", tmp_path / "data", "--archive", tmp_path / "archive")
+    result = sturdis("up", *map(str, args))
+    assert (error_code(result), "archive.maxLoss" in result.stderr) == ("usage", True)

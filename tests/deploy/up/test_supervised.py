@@ -59,12 +59,12 @@ def test_reports_restart_on_stderr(tmp_path):
         kill -9 $(sturdis cli info server | tr -d '\\r' | sed -n s/process_id://p)
         until sturdis cli ping >/dev/null 2>&1; do :; done
     """
-    answer = sturdis(
+    result = sturdis(
         "up", "--ephemeral", "--server", "embedded", "--", "sh", "-c", script, env=with_sturdis()
     )
-    assert answer.returncode == 0
-    assert "sturdis: the server was killed by signal 9, restarting now\n" in answer.stderr
-    assert "sturdis: the server is ready again after " in answer.stderr
+    assert result.returncode == 0
+    assert "sturdis: the server was killed by signal 9, restarting now\n" in result.stderr
+    assert "sturdis: the server is ready again after " in result.stderr
 
 
 @pytest.mark.tier("embedded")
@@ -109,18 +109,18 @@ def test_a_server_that_hangs_is_replaced(tmp_path):
     folder = data_folder.open_folder(tmp_path / "data")
     embedded = binaries.find_embedded()
     assert embedded is not None
-    place = ports.ProbeAddress(ports.LOOPBACK, ports.free_port(), folder.conf)
-    conf = f"bind {place.host}\nport {place.port}\ndir {folder.path}\nappendonly yes\n"
+    address = ports.ProbeAddress(ports.LOOPBACK, ports.free_port(), folder.conf)
+    conf = f"bind {address.host}\nport {address.port}\ndir {folder.path}\nappendonly yes\n"
     folder.write_conf(conf)
     command = ("sh", "-c", f"while [ ! -e {tmp_path}/done ]; do sleep 0.05; done")
-    host = LocalHost(binaries.inspect(embedded), folder, place, command, every=0.1)
-    told: list[Notice] = []
+    host = LocalHost(binaries.inspect(embedded), folder, address, command, every=0.1)
+    notices: list[Notice] = []
     serving_again = threading.Event()
 
     def notify(notice: Notice) -> None:
-        told.append(notice)
+        notices.append(notice)
         if isinstance(notice, supervisor.Answers):  # stands for Ready: the flow is run without one
-            os.kill(int(ports.server_info(place)["process_id"]), signal.SIGSTOP)
+            os.kill(int(ports.server_info(address)["process_id"]), signal.SIGSTOP)
         if isinstance(notice, supervisor.ServesAgain):
             serving_again.set()
 
@@ -131,17 +131,17 @@ def test_a_server_that_hangs_is_replaced(tmp_path):
         daemon=True,
     )
     thread.start()
-    assert serving_again.wait(PATIENCE), told
+    assert serving_again.wait(PATIENCE), notices
     (tmp_path / "done").touch()
     thread.join()
     folder.close()
-    assert [type(one) for one in told] == [
+    assert [type(notice) for notice in notices] == [
         supervisor.Answers,
         supervisor.Silent,
         supervisor.Ended,
         supervisor.ServesAgain,
     ]
-    assert told[2] == supervisor.Ended(-9, 0.0, told[2].last_words)  # type: ignore[union-attr]
+    assert notices[2] == supervisor.Ended(-9, 0.0, notices[2].last_words)  # type: ignore[union-attr]
 
 
 @pytest.fixture
@@ -177,14 +177,14 @@ def test_on_a_terminal_loading_is_a_progress_bar(slow_to_load):
     command = [*STURDIS, "up", "--data", str(data), "--server", server, *free, "--", "true"]
     with subprocess.Popen(command, stderr=theirs, stdout=subprocess.DEVNULL) as process:
         os.close(theirs)
-        shown = b""
+        output = b""
         while part := read(ours):
-            shown += part
+            output += part
         assert process.wait() == 0
     os.close(ours)
-    assert "━" in shown.decode()
-    assert re.search(r"Loading data .* \d+%, .*/s, .* left", shown.decode())
-    assert b"\r\x1b[Ksturdis: Redis is running" in shown, "the bar is cleared"
+    assert "━" in output.decode()
+    assert re.search(r"Loading data .* \d+%, .*/s, .* left", output.decode())
+    assert b"\r\x1b[Ksturdis: Redis is running" in output, "the bar is cleared"
 
 
 def read(terminal: int) -> bytes:

@@ -42,13 +42,13 @@ MISCONF = Replied(1, "-MISCONF Errors writing to the AOF file: No space left on 
 def play(
     *events: Event, state: RunState | None = None, command: bool = False
 ) -> tuple[RunState, list[Action]]:
-    done: list[Action] = []
+    all_actions: list[Action] = []
     if state is None:
         state, _first = supervisor.begin(ALLOWED, command_wanted=command)
     for event in events:
         state, actions = supervisor.step(state, event)
-        done.extend(actions)
-    return state, done
+        all_actions.extend(actions)
+    return state, all_actions
 
 
 def without_timers(actions: list[Action]) -> list[Action]:
@@ -105,9 +105,9 @@ def test_changed_reply_is_reported_without_a_restart():
 def test_stop_waits_for_graceful_shutdown():
     state, actions = play(PONG, StopRequested(15))
     assert actions[-2:] == [StopServer(), Schedule(30, StopOverdue(1))]
-    assert not state.over
+    assert not state.is_finished
     state, actions = play(ServerExited(1, 0), state=state)
-    assert (state.over, state.reason, state.server_status) == (True, EndReason.ASKED, 0)
+    assert (state.is_finished, state.reason, state.server_status) == (True, EndReason.ASKED, 0)
     assert actions == []
 
 
@@ -123,13 +123,13 @@ def test_a_server_that_does_not_stop_in_time_is_killed():
 
 def test_startup_timeout_stops_server_and_run():
     state, actions = play(LOADING, StartOverdue(1), ServerExited(1, 0))
-    assert (state.over, state.reason) == (True, EndReason.NOT_READY)
+    assert (state.is_finished, state.reason) == (True, EndReason.NOT_READY)
     assert without_timers(actions) == [StopServer()]
 
 
 def test_exit_before_ready_ends_the_run():
     state, _actions = play(ServerExited(1, 1))
-    assert (state.over, state.reason, state.status) == (True, EndReason.SERVER_EXITED, 1)
+    assert (state.is_finished, state.reason, state.status) == (True, EndReason.SERVER_EXITED, 1)
 
 
 def test_exit_after_ready_restarts_at_once():
@@ -193,13 +193,13 @@ def test_stop_during_backoff_ends_the_run():
     state, _actions = play(PONG, ServerExited(1, 1), Replied(2, "+PONG"), ServerExited(2, 1))
     assert state.phase is RunPhase.WAITING
     state, actions = play(StopRequested(2), state=state)
-    assert (state.over, actions) == (True, [])
+    assert (state.is_finished, actions) == (True, [])
 
 
 def test_stop_during_replacement_starts_no_new_server():
     state, _actions = play(PONG, Unanswered(1), Unanswered(1), StopRequested(2))
     state, actions = play(ServerExited(1, -15), state=state)
-    assert (state.over, actions) == (True, [])
+    assert (state.is_finished, actions) == (True, [])
 
 
 def test_child_command_handles_signals_and_sets_the_status():
@@ -213,12 +213,12 @@ def test_child_command_handles_signals_and_sets_the_status():
         StopServer(),
     ]
     state, _actions = play(ServerExited(1, 0), state=state)
-    assert (state.over, state.reason, state.status) == (True, EndReason.COMMAND_ENDED, 3)
+    assert (state.is_finished, state.reason, state.status) == (True, EndReason.COMMAND_ENDED, 3)
 
 
 def test_a_command_that_never_ran_counts_as_ended_by_the_signal():
     state, actions = play(LOADING, StopRequested(2), ServerExited(1, 0), command=True)
-    assert (state.over, state.reason, state.status) == (True, EndReason.ASKED, -2)
+    assert (state.is_finished, state.reason, state.status) == (True, EndReason.ASKED, -2)
     assert without_timers(actions) == [StopServer()]
 
 
@@ -227,13 +227,13 @@ def test_child_command_keeps_running_during_a_restart():
     assert actions.count(RunCommand()) == 1
     assert state.command_running
     state, actions = play(CommandExited(0), ServerExited(2, 0), state=state)
-    assert (state.over, state.reason, state.status) == (True, EndReason.COMMAND_ENDED, 0)
+    assert (state.is_finished, state.reason, state.status) == (True, EndReason.COMMAND_ENDED, 0)
 
 
 def test_child_exit_during_downtime_ends_the_run():
     events = PONG, ServerExited(1, 1), Replied(2, "+PONG"), ServerExited(2, 1), CommandExited(4)
     state, _actions = play(*events, command=True)
-    assert (state.over, state.status) == (True, 4)
+    assert (state.is_finished, state.status) == (True, 4)
 
 
 @pytest.mark.parametrize(

@@ -90,19 +90,19 @@ def test_invariants_hold_for_every_event_order(command):
     edges = reachable(command=command)
     assert len(edges) > 100
     for (state, alive), ways in edges.items():
-        assert not state.over or (state.reason is not None and not alive), state
+        assert not state.is_finished or (state.reason is not None and not alive), state
         assert state.phase is not RunPhase.WAITING or not alive, state
         for event, (following, _alive), actions in ways:
-            told = (state, event, actions)
+            transition = (state, event, actions)
             starts = [action for action in actions if isinstance(action, StartServer)]
             exits = isinstance(event, ServerExited)
-            assert not starts or not alive or exits, told
-            assert not starts or starts == [StartServer(state.life + 1)], told
-            assert following.life == state.life + len(starts), told
-            assert not {StopServer(), KillServer()} & set(actions) or alive, told
-            assert Announce() not in actions or not state.served, told
-            assert (RunCommand() in actions) == (Announce() in actions and command), told
-            assert not state.over or (following, actions) == (state, ()), told
+            assert not starts or not alive or exits, transition
+            assert not starts or starts == [StartServer(state.life + 1)], transition
+            assert following.life == state.life + len(starts), transition
+            assert not {StopServer(), KillServer()} & set(actions) or alive, transition
+            assert Announce() not in actions or not state.served, transition
+            assert (RunCommand() in actions) == (Announce() in actions and command), transition
+            assert not state.is_finished or (following, actions) == (state, ()), transition
 
 
 @pytest.mark.parametrize("command", [False, True])
@@ -114,18 +114,18 @@ def test_from_every_state_a_run_can_be_ended(command):
         ending, _actions = supervisor.step(ending, StopRequested(15))
         if alive:
             ending, _actions = supervisor.step(ending, ServerExited(ending.life, 0))
-        assert ending.over, state
+        assert ending.is_finished, state
 
 
 @given(st.lists(st.sampled_from(EVERY_EVENT), max_size=60), st.booleans())
 def test_every_start_and_stop_has_a_timeout(events, command):
     state, actions = supervisor.begin(ALLOWED, command_wanted=command)
-    done = list(actions)
+    all_actions = list(actions)
     for event in events:
         state, actions = supervisor.step(state, event)
-        done.extend(actions)
+        all_actions.extend(actions)
         if StopServer() in actions:
             assert Schedule(30, StopOverdue(state.life)) in actions
-    for action in done:
+    for action in all_actions:
         if isinstance(action, StartServer):
-            assert Schedule(60, StartOverdue(action.life)) in done
+            assert Schedule(60, StartOverdue(action.life)) in all_actions

@@ -24,10 +24,10 @@ def test_data_survives_a_restart(server, tmp_path, home):
     with running("--data", str(data), "--server", server) as up:
         assert up.cli("set", "k", "v") == "OK"
         assert up.stop() == 0
-    with running("--data", str(data)) as again:
-        assert again.cli("get", "k") == "v"
-        assert again.ready["server"] == up.ready["server"]
-        assert again.ready["chosen"] == "last used with this data directory"
+    with running("--data", str(data)) as restarted:
+        assert restarted.cli("get", "k") == "v"
+        assert restarted.ready["server"] == up.ready["server"]
+        assert restarted.ready["chosen"] == "last used with this data directory"
 
 
 @pytest.mark.slow
@@ -97,12 +97,12 @@ def test_an_ephemeral_folder_is_gone_afterwards():
 @pytest.mark.tier("embedded")
 def test_a_command_gets_the_address_and_its_status_is_passed_on():
     script = "import os, sys; print(os.environ['REDIS_URL']); sys.exit(7)"
-    answer = sturdis(
+    result = sturdis(
         "up", "--ephemeral", "--server", "embedded", "--", sys.executable, "-c", script
     )
-    assert answer.returncode == 7
-    assert answer.stdout.startswith("redis://127.0.0.1:")
-    assert answer.stdout.count("\n") == 1, "stdout belongs to the command"
+    assert result.returncode == 7
+    assert result.stdout.startswith("redis://127.0.0.1:")
+    assert result.stdout.count("\n") == 1, "stdout belongs to the command"
 
 
 @pytest.mark.slow
@@ -111,15 +111,15 @@ def test_child_command_finds_its_own_server():
     with running("--ephemeral", "--server", "embedded") as other:
         other.cli("set", "whose", "other")
         script = f"{' '.join(STURDIS)} cli get whose; {' '.join(STURDIS)} cli set whose mine"
-        answer = sturdis("up", "--ephemeral", "--server", "embedded", "--", "sh", "-c", script)
-        assert answer.stdout == "\nOK\n"
+        result = sturdis("up", "--ephemeral", "--server", "embedded", "--", "sh", "-c", script)
+        assert result.stdout == "\nOK\n"
         assert other.cli("get", "whose") == "other"
 
 
 @pytest.mark.tier("embedded")
 def test_killed_child_gives_the_shell_exit_status():
-    answer = sturdis("up", "--ephemeral", "--server", "embedded", "--", "sh", "-c", "kill -9 $$")
-    assert answer.returncode == 128 + 9
+    result = sturdis("up", "--ephemeral", "--server", "embedded", "--", "sh", "-c", "kill -9 $$")
+    assert result.returncode == 128 + 9
 
 
 @pytest.mark.slow
@@ -143,19 +143,19 @@ def test_the_banner_shows_address_metrics_and_what_to_type():
     command = [*STURDIS, "up", "--ephemeral", "--server", "embedded"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        shown = ""
-        while "sturdis verify" not in shown:
-            shown += (line := process.stdout.readline())
-            assert line, shown
+        output = ""
+        while "sturdis verify" not in output:
+            output += (line := process.stdout.readline())
+            assert line, output
         process.send_signal(signal.SIGINT)
         assert process.wait() == 0
-    assert "\nServer   valkey 9.1" in shown
-    assert "(specified with --server)" in shown
-    assert shown.startswith("Redis is running at redis://127.0.0.1:")
-    assert "PONG" in shown
-    assert "redis_up 1" in shown
-    assert "\n  sturdis connect\n" in shown
-    assert "\x1b[" not in shown, "no colour where no terminal is"
+    assert "\nServer   valkey 9.1" in output
+    assert "(specified with --server)" in output
+    assert output.startswith("Redis is running at redis://127.0.0.1:")
+    assert "PONG" in output
+    assert "redis_up 1" in output
+    assert "\n  sturdis connect\n" in output
+    assert "\x1b[" not in output, "no colour where no terminal is"
 
 
 @pytest.mark.tier("embedded")
@@ -219,16 +219,16 @@ def test_signal_before_startup_leaves_no_folder(tmp_path):
 @pytest.mark.tier("dev-full")
 def test_closed_output_does_not_stop_the_server():
     command = f"{' '.join(STURDIS)} up --ephemeral --server embedded -- sturdis cli ping"
-    answer = subprocess.run(
+    result = subprocess.run(
         ["bash", "-c", f"PATH={Path(sys.executable).parent}:$PATH; {command} 2>&- >/dev/full"],
         check=False,
     )
-    assert answer.returncode == 15, "the command's own failure to print is passed on"
+    assert result.returncode == 15, "the command's own failure to print is passed on"
 
 
 @pytest.mark.tier("embedded")
 def test_warns_when_the_child_inherits_another_server():
-    words = ("up", "--ephemeral", "--server", "embedded", "--", "printenv", "REDIS_PORT")
-    answer = sturdis(*words, env=os.environ | {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": "1"})
-    assert answer.stdout == "1\n"
-    assert "warning: the command inherits REDIS_HOST and REDIS_PORT" in answer.stderr
+    args = ("up", "--ephemeral", "--server", "embedded", "--", "printenv", "REDIS_PORT")
+    result = sturdis(*args, env=os.environ | {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": "1"})
+    assert result.stdout == "1\n"
+    assert "warning: the command inherits REDIS_HOST and REDIS_PORT" in result.stderr

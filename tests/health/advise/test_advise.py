@@ -35,12 +35,12 @@ async def add(server: Server, count: int, *, process: int = 0) -> None:
             await asyncio.Event().wait()  # holds the worker up: no further job is taken
 
     address = Address(LOOPBACK, server.port)
-    async with connect_bullmq(address) as one, connect_bullmq(address) as other:
-        queue = Queue("mails", {"connection": one})
+    async with connect_bullmq(address) as queue_conn, connect_bullmq(address) as worker_conn:
+        queue = Queue("mails", {"connection": queue_conn})
         for _ in range(count):
             await queue.add("job", {"text": "x" * 100})
         if process:
-            worker = Worker("mails", work, {"connection": other, "removeOnComplete": True})
+            worker = Worker("mails", work, {"connection": worker_conn, "removeOnComplete": True})
             await all_done.wait()
             await worker.close(force=True)
 
@@ -50,16 +50,16 @@ def test_jobs_between_the_samples_are_counted(tmp_path, program):
     with start_server(tmp_path / "data", *WELL, server=program) as server:
         asyncio.run(add(server, 3))
         address = Address(LOOPBACK, server.port)
-        seen = observe.observe(address, lambda: asyncio.run(add(server, 40, process=11)))
-    load = between(seen.first, seen.last)
+        observation = observe.observe(address, lambda: asyncio.run(add(server, 40, process=11)))
+    load = between(observation.first, observation.last)
     assert load.queues == 1
     assert load.added * load.seconds == pytest.approx(40)
     assert load.finished * load.seconds == pytest.approx(10), "the eleventh is under way"
     assert load.waiting == 3 + 40 - 11
-    assert load.in_scripts > 0
+    assert load.script_time_share > 0
     assert load.processor is not None
-    assert seen.data_bytes == len('{"text":""}') + 100
-    assert seen.complete
+    assert observation.data_bytes == len('{"text":""}') + 100
+    assert observation.complete
 
 
 @pytest.mark.tier("embedded")
@@ -69,14 +69,14 @@ def test_only_reads_the_target_and_benchmarks_a_scratch_server(tmp_path):
         keys, changes = server.call("DBSIZE"), server.info("persistence")
         temporary = tmp_path / ("long" * 20)  # too long for the path of a socket
         temporary.mkdir()
-        asked = sturdis(
+        result = sturdis(
             "advise", url(server), "--seconds", "1", "--measure", "--json",
             env={"TMPDIR": str(temporary)},
         )  # fmt: skip
         assert server.call("DBSIZE") == keys
         now = server.info("persistence")
         assert now["rdb_changes_since_last_save"] == changes["rdb_changes_since_last_save"]
-    advice = json.loads(asked.stdout)
+    advice = json.loads(result.stdout)
     assert advice["benchmark"]["jobs"] > 0
     assert advice["benchmark"]["processor"] > 0
     assert advice["verdict"]["stay"] is None, "no job was added or finished"
@@ -87,11 +87,11 @@ def test_only_reads_the_target_and_benchmarks_a_scratch_server(tmp_path):
 def test_names_the_missing_acl_permissions(tmp_path):
     with start_server(tmp_path) as server:
         server.call("ACL", "SETUSER", "shy", "on", ">any", "~*", "+ping", "+info")
-        asked = sturdis(
+        result = sturdis(
             "advise", f"redis://shy@{LOOPBACK}:{server.port}", "--seconds", "1",
             env={"REDISCLI_AUTH": "any"},
         )  # fmt: skip
-    assert error_code(asked) == "target.not_allowed"
+    assert error_code(result) == "target.not_allowed"
 
 
 @pytest.mark.tier("embedded")

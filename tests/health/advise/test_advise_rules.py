@@ -52,8 +52,8 @@ def test_commands_are_sorted_by_total_time():
         "cmdstat_config|get": "calls=1,usec=1",
     }
     load = between(sample(0, 0, {}, **before), sample(4, 0, {}, **after))
-    assert [one.name for one in load.mix] == ["evalsha", "get", "config get"]
-    assert load.in_scripts == 0.5
+    assert [command.name for command in load.mix] == ["evalsha", "get", "config get"]
+    assert load.script_time_share == 0.5
 
 
 def test_cpu_usage_is_that_of_the_main_thread():
@@ -68,14 +68,14 @@ def test_cpu_usage_is_that_of_the_main_thread():
 def fits(load: Workload = LOAD, downtime: float = 60, **info: object) -> dict[str, float | None]:
     fields = INFO | {name: str(value) for name, value in info.items()}
     facts = replace(HEALTHY, info=fields)
-    return {one.name: one.times for one in room.rooms(facts, load, downtime)}
+    return {resource.name: resource.times for resource in room.rooms(facts, load, downtime)}
 
 
 def test_limits_are_sorted_by_headroom_with_unknown_last():
-    found = fits(replace(LOAD, processor=None), used_memory=200 * MIB, used_memory_startup=MIB)
-    assert next(iter(found)) == "memory"
-    assert list(found)[-1] == "processor"
-    assert found["memory"] == pytest.approx((0.8 * 614.4 - 1) / 199, rel=0.01)
+    headroom = fits(replace(LOAD, processor=None), used_memory=200 * MIB, used_memory_startup=MIB)
+    assert next(iter(headroom)) == "memory"
+    assert list(headroom)[-1] == "processor"
+    assert headroom["memory"] == pytest.approx((0.8 * 614.4 - 1) / 199, rel=0.01)
 
 
 def test_uses_average_cpu_since_start_if_higher():
@@ -90,16 +90,16 @@ def test_restart_time_is_compared_with_allowed_downtime():
 
 def test_unset_and_invisible_limit_is_unknown():
     hidden = replace(HEALTHY, machine=NotVisible("elsewhere"), info=INFO | {"maxmemory": "0"})
-    found = {one.name: one.times for one in room.rooms(hidden, LOAD, 60)}
-    assert found["memory"] is None
-    assert found["disk"] is None
+    headroom = {resource.name: resource.times for resource in room.rooms(hidden, LOAD, 60)}
+    assert headroom["memory"] is None
+    assert headroom["disk"] is None
 
 
 def test_benchmark_estimates_maximum_throughput():
     measured = Benchmark("valkey 9.1.2", 3000, 150, processor=0.6)
-    found = {one.name: one for one in room.rooms(HEALTHY, LOAD, 60, measured)}
-    assert found["benchmark"].times == pytest.approx(40)
-    assert "100 of 4000 jobs/s" in found["benchmark"].seen
+    headroom = {resource.name: resource for resource in room.rooms(HEALTHY, LOAD, 60, measured)}
+    assert headroom["benchmark"].times == pytest.approx(40)
+    assert "100 of 4000 jobs/s" in headroom["benchmark"].seen
 
 
 def about(load: Workload) -> list[str]:
@@ -149,6 +149,6 @@ def test_idle_server_or_replica_gives_no_verdict():
 
 
 def test_every_limit_has_a_remedy():
-    names = {one.name for one in room.rooms(HEALTHY, LOAD, 60, Benchmark("", 1, 1, 1))}
+    names = {resource.name for resource in room.rooms(HEALTHY, LOAD, 60, Benchmark("", 1, 1, 1))}
     names |= set(fits(latest_fork_usec=1000))
     assert names == frozenset().union(*(move.helps for move in moves.MOVES))

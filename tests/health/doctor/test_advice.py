@@ -85,28 +85,28 @@ def started(kind: Kind, folder: Path, port: int) -> Iterator[Server]:
 
 
 def fill(server: Server) -> None:
-    with Link(Address(LOOPBACK, server.port)) as link:
-        link.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(KEYS)])
+    with Link(Address(LOOPBACK, server.port)) as conn:
+        conn.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(KEYS)])
     faults.fill_a_queue(server)
 
 
 def advice(url: str) -> list[list[str]]:
     """Return every command that `verify` and `doctor` suggest for the server."""
     checks = json.loads(sturdis("verify", url, "--json").stdout)["checks"]
-    found = json.loads(sturdis("doctor", url, "--json").stdout)["findings"]
-    return [words for item in (*checks, *found) for words in commands_in(item["do"])]
+    findings = json.loads(sturdis("doctor", url, "--json").stdout)["findings"]
+    return [args for item in (*checks, *findings) for args in commands_in(item["do"])]
 
 
 def type_everything(url: str) -> list[str]:
-    typed: list[str] = []
+    executed: list[str] = []
     for _round in range(ROUNDS):
-        commands = [words for words in advice(url) if shlex.join(words) not in typed]
+        commands = [args for args in advice(url) if shlex.join(args) not in executed]
         if not commands:
             break
-        for words in commands:
-            sturdis(*words, *(("--yes",) if "--append-only" in words else ()))
-            typed.append(shlex.join(words))
-    return typed
+        for args in commands:
+            sturdis(*args, *(("--yes",) if "--append-only" in args else ()))
+            executed.append(shlex.join(args))
+    return executed
 
 
 def size(server: Server) -> int:
@@ -146,12 +146,12 @@ def left(folder: Path, kind: Kind, how: str, act: Callable[[Server], object]) ->
 def test_following_advice_never_loses_data(tmp_path, kind, how):
     without = left(tmp_path / "without", KINDS[kind], how, lambda _server: None)
     assert without or how == "kill" or kind == "cache", "or this test proves nothing"
-    typed: list[str] = []
+    executed: list[str] = []
     with_advice = left(
-        tmp_path / "with", KINDS[kind], how, lambda it: typed.extend(type_everything(url_of(it)))
+        tmp_path / "with", KINDS[kind], how, lambda it: executed.extend(type_everything(url_of(it)))
     )
-    assert typed
-    assert with_advice >= without, typed
+    assert executed
+    assert with_advice >= without, executed
 
 
 @pytest.mark.slow
@@ -186,10 +186,10 @@ def test_advised_policy_change_persists(tmp_path):
         fill(server)
         assert judged(url_of(server), "settings.lasting")["verdict"] == "pass"
         server.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
-        found = judged(url_of(server), "settings.lasting")
-        assert found["verdict"] == "warn"
+        check = judged(url_of(server), "settings.lasting")
+        assert check["verdict"] == "warn"
         with (tmp_path / "redis.conf").open("a") as conf:
-            conf.writelines(f"{line}\n" for line in re.findall(r"`(maxmemory[^`]*)`", found["do"]))
+            conf.writelines(f"{line}\n" for line in re.findall(r"`(maxmemory[^`]*)`", check["do"]))
         left = judged(url_of(server), "settings.lasting")["do"]
         assert "`" not in left, "only a snapshot is left to take"
         server.kill()
@@ -207,9 +207,9 @@ def test_data_survives_a_start_command_that_disables_aof(tmp_path):
         fill(server)
         everything = size(server)
         type_everything(url_of(server))
-        found = judged(url_of(server), "persistence.lasting")
-        assert found["verdict"] == "warn"
-        assert "bgsave" in found["do"]
+        check = judged(url_of(server), "persistence.lasting")
+        assert check["verdict"] == "warn"
+        assert "bgsave" in check["do"]
         wait_until(
             lambda: server.info("persistence")["rdb_bgsave_in_progress"] == "0", "a snapshot"
         )
@@ -234,8 +234,8 @@ def test_warns_before_an_empty_server_overwrites_its_snapshot(tmp_path):
         server.call("CONFIG", "SET", "slowlog-log-slower-than", 5000)
         loaded = judged(url_of(server), "persistence.loaded")
         assert loaded["verdict"] == "fail"
-        found = judged(url_of(server), "settings.lasting")["do"]
-        (snapshot,) = (line for line in advised_commands(found) if "bgsave" in line)
+        fix = judged(url_of(server), "settings.lasting")["do"]
+        (snapshot,) = (line for line in advised_commands(fix) if "bgsave" in line)
         type_line(snapshot)
         wait_until(
             lambda: server.info("persistence")["rdb_bgsave_in_progress"] == "0", "a snapshot"
@@ -275,8 +275,8 @@ def test_reset_statistics_raise_no_finding(tmp_path):
     with started(healthy, tmp_path, ports.free_port()) as server:
         server.call("CONFIG", "RESETSTAT")
         assert judged(url_of(server), "persistence.lasting")["verdict"] == "n/a"
-        found = json.loads(sturdis("doctor", url_of(server), "--json").stdout)["findings"]
-        assert "persistence.lasting" not in {one["id"] for one in found}
+        findings = json.loads(sturdis("doctor", url_of(server), "--json").stdout)["findings"]
+        assert "persistence.lasting" not in {finding["id"] for finding in findings}
 
 
 @pytest.mark.tier(STOCK.tier)
@@ -287,9 +287,9 @@ def test_unwritable_config_file_is_left_to_the_user(tmp_path):
         (tmp_path / "redis.conf").unlink()
         (tmp_path / "redis.conf").mkdir()
         assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode == 0
-        do = judged(url_of(server), "persistence.lasting")["do"]
-        assert "config rewrite" not in do
-        assert "`appendonly yes`" in do
+        fix = judged(url_of(server), "persistence.lasting")["do"]
+        assert "config rewrite" not in fix
+        assert "`appendonly yes`" in fix
 
 
 @pytest.mark.slow
@@ -305,7 +305,7 @@ def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
         with started(kind, shared, port) as neighbour:
             neighbour.call("SET", "its", "own")
             neighbour.call("SAVE")
-            do = judged(url_of(server), "persistence.folder")["do"]
+            fix = judged(url_of(server), "persistence.folder")["do"]
             switch_on = judged(url_of(server), "persistence.appendonly")["do"]
             assert switch_on.startswith("give this server its own data directory first")
             type_everything(url_of(server))
@@ -313,7 +313,7 @@ def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
             neighbour.kill()
         with started(kind, shared, port) as neighbour:
             assert neighbour.call("GET", "its") == b"own"
-        (move,) = (line for line in advised_commands(do) if "sturdis migrate" in line)
+        (move,) = (line for line in advised_commands(fix) if "sturdis migrate" in line)
         with started(KINDS["append-only"], own, ports.free_port()) as new:
             type_line(move.replace("ADDRESS", f"{url_of(new)} --yes"))
             assert size(new) == size(server)
@@ -404,9 +404,9 @@ def test_advice_does_not_let_a_harmless_cache_fill_the_server(tmp_path):
         server.call("HSET", "bull:mails:meta", "version", "bullmq:6.3.0")
         server.call_all([("SET", f"cache:{key}", "x" * 1000, "EX", 9999) for key in range(5000)])
         assert server.info("stats")["evicted_keys"] != "0"
-        told = sturdis("doctor", f"redis://{LOOPBACK}:{server.port}").stdout
-    assert "Make room before you change the policy" in told
-    assert "maxmemory-policy noeviction" not in told
+        output = sturdis("doctor", f"redis://{LOOPBACK}:{server.port}").stdout
+    assert "Make room before you change the policy" in output
+    assert "maxmemory-policy noeviction" not in output
 
 
 @pytest.mark.slow
@@ -415,15 +415,15 @@ def test_advice_does_not_let_a_harmless_cache_fill_the_server(tmp_path):
 def test_full_cache_accepts_writes_after_advice_in_any_order(is_reversed, tmp_path):
     evicting = ("--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru", "--appendonly", "yes")
     with start_server(tmp_path / "data", *evicting) as server:
-        with Link(Address(LOOPBACK, server.port)) as link:
-            link.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(5000)])
+        with Link(Address(LOOPBACK, server.port)) as conn:
+            conn.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(5000)])
         faults.fill_a_queue(server)
         assert server.info("stats")["evicted_keys"] != "0"
-        commands = [words for words in advice(url_of(server)) if "maxmemory-policy" in words]
+        commands = [args for args in advice(url_of(server)) if "maxmemory-policy" in args]
         assert commands
-        for words in reversed(commands) if is_reversed else commands:
-            sturdis(*words)
-            assert server.call("SET", "new", "x" * 1000) == b"OK", words
+        for args in reversed(commands) if is_reversed else commands:
+            sturdis(*args)
+            assert server.call("SET", "new", "x" * 1000) == b"OK", args
         assert server.info("memory")["maxmemory_policy"] == "noeviction"
 
 
@@ -441,13 +441,13 @@ def test_advice_for_up_loses_nothing(tmp_path):
 
 
 def test_parses_commands_from_advice():
-    told = (
+    output = (
         "turn off snapshots:\n  sturdis cli --target redis://h config set save ''\n"
         "List the clients:\n  cp a b && sturdis cli client list\n"
         "Or repair the file:\n  sturdis doctor --heal\n"
         "Fix the disk, and check that it's fast:\n  sturdis verify redis://h"
     )
-    assert list(commands_in(told)) == [
+    assert list(commands_in(output)) == [
         ["cli", "--target", "redis://h", "config", "set", "save", ""],
         ["cli", "client", "list"],
         ["doctor", "--heal"],

@@ -48,19 +48,19 @@ def type_all(advice: str) -> list[str]:
     """Type each command of some advice in a shell."""
     lines = [line.strip() for line in advised_commands(advice)]
     lines = [f"{line} --yes" if line.endswith("--append-only") else line for line in lines]
-    typed = [line for line in lines if line.startswith(PROGRAMS)]
-    for line in typed:
+    commands = [line for line in lines if line.startswith(PROGRAMS)]
+    for line in commands:
         type_line(line)
-    return typed
+    return commands
 
 
 def fill(server: Server, name: str, count: int) -> None:
     server.call("MSET", *(word for number in range(count) for word in (f"{name}{number}", "v")))
 
 
-def advice_of(answer: subprocess.CompletedProcess[str]) -> str:
+def advice_of(result: subprocess.CompletedProcess[str]) -> str:
     """Return the fix of an error, without the indentation of the screen."""
-    return textwrap.dedent(answer.stderr[answer.stderr.index("\n  Fix:") + 1 :])
+    return textwrap.dedent(result.stderr[result.stderr.index("\n  Fix:") + 1 :])
 
 
 def end(server: Server) -> None:
@@ -78,15 +78,15 @@ def test_advice_saves_in_memory_data_first(tmp_path):
         fill(server, "old", 3)
         server.call("SAVE")
         fill(server, "new", 5)
-        told = sturdis("repair", str(data))
+        result = sturdis("repair", str(data))
         up = sturdis("up", "--data", str(data), *UP)
-        (found,) = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)["findings"]
-        assert error_code(told) == error_code(up) == "data.locked"
-        assert "It has 8 keys, while dump.rdb has 3" in told.stderr
-        assert found["id"] == "persistence.appendonly"
-        for other in (up.stderr, told.stderr):
-            assert all(line in other for line, _is_command in advice_lines(found["do"]))
-        assert type_all(found["do"])
+        (finding,) = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)["findings"]
+        assert error_code(result) == error_code(up) == "data.locked"
+        assert "It has 8 keys, while dump.rdb has 3" in result.stderr
+        assert finding["id"] == "persistence.appendonly"
+        for other in (up.stderr, result.stderr):
+            assert all(line in other for line, _is_command in advice_lines(finding["do"]))
+        assert type_all(finding["do"])
         end(server)
     for settings in (AOF, ()):
         with start_server(data, *settings) as server:
@@ -103,9 +103,9 @@ def test_a_server_that_started_empty_does_not_replace_the_snapshot(tmp_path):
     with start_server(data) as server:
         server.call("SET", "only", "1")
         shutil.copy(tmp_path / "other/dump.rdb", data)
-        told = sturdis("repair", str(data))
-        assert "It has 1 key, while dump.rdb has 20, so it may have started empty" in told.stderr
-        type_all(advice_of(told))
+        result = sturdis("repair", str(data))
+        assert "It has 1 key, while dump.rdb has 20, so it may have started empty" in result.stderr
+        type_all(advice_of(result))
         end(server)
     (tmp_path / "kept").mkdir()
     shutil.copy(data / "dump.rdb.copy", tmp_path / "kept/dump.rdb")
@@ -124,11 +124,11 @@ def test_custom_named_aof_wins_over_an_old_snapshot(tmp_path):
     (data / "dump.rdb").write_bytes(start_corpus.EMPTY_BASE)
     with start_server(data, *AOF, "--appenddirname", "aof", "--dbfilename", "other.rdb") as server:
         fill(server, "key", 9)
-    told = sturdis("repair", str(data))
-    assert error_code(told) == "data.manifest"
-    assert "aof/appendonly.aof.manifest" in told.stderr
+    result = sturdis("repair", str(data))
+    assert error_code(result) == "data.manifest"
+    assert "aof/appendonly.aof.manifest" in result.stderr
     assert "aof/appendonly.aof.manifest" in sturdis("doctor", "--data", str(data)).stdout
-    type_all(advice_of(told))
+    type_all(advice_of(result))
     with start_server(data, *AOF) as server:
         assert server.call("DBSIZE") == 9
 
@@ -140,10 +140,10 @@ def test_custom_named_manifest_is_not_reported_missing(tmp_path):
         fill(server, "key", 9)
     for name in {path.name for path in data.iterdir()} - {"appendonlydir"}:
         (data / name).unlink()
-    told = sturdis("up", *UP, "--data", str(data))
-    assert error_code(told) == "data.manifest"
+    result = sturdis("up", *UP, "--data", str(data))
+    assert error_code(result) == "data.manifest"
     shutil.copytree(data, copy)
-    (move,) = (line.strip() for line in advice_of(told).splitlines() if " mv " in line)
+    (move,) = (line.strip() for line in advice_of(result).splitlines() if " mv " in line)
     type_line(move.replace(str(data), str(copy)))
     with running("--server", "embedded", "--data", str(copy)) as up:
         assert up.cli("dbsize") == "9"
@@ -165,8 +165,8 @@ def test_reports_a_second_manifest(tmp_path):
 
 
 def _is_rewritten(up: Up) -> bool:
-    told = up.cli("info", "persistence").split()
-    return {"aof_rewrite_in_progress:0", "aof_rewrites:1"} <= {*told}
+    info_lines = up.cli("info", "persistence").split()
+    return {"aof_rewrite_in_progress:0", "aof_rewrites:1"} <= {*info_lines}
 
 
 @pytest.mark.slow
@@ -196,9 +196,9 @@ def test_converts_the_newer_of_two_files(tmp_path):
     old = tmp_path / "data/appendonly.aof"
     old.write_bytes(start_corpus.SET)
     os.utime(old, (1_000_000_000, 1_000_000_000))
-    told = sturdis("repair", str(tmp_path / "data"))
-    assert error_code(told) == "data.single_file"
-    type_all(advice_of(told).replace(" && sturdis repair", " && sturdis repair --yes"))
+    result = sturdis("repair", str(tmp_path / "data"))
+    assert error_code(result) == "data.single_file"
+    type_all(advice_of(result).replace(" && sturdis repair", " && sturdis repair --yes"))
     with start_server(tmp_path / "data", *AOF) as server:
         assert server.call("DBSIZE") == 7
 
@@ -212,8 +212,8 @@ def test_enabling_aof_keeps_an_unloaded_one(tmp_path):
     with start_server(data) as server:  # somebody forgot `appendonly yes`
         assert server.call("DBSIZE") == 0
         checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
-        (do,) = (item["do"] for item in checks if item["id"] == "persistence.appendonly")
-        type_all(do)
+        (advice,) = (item["do"] for item in checks if item["id"] == "persistence.appendonly")
+        type_all(advice)
         end(server)
     kept = tmp_path / "kept"
     kept.mkdir()
@@ -223,10 +223,10 @@ def test_enabling_aof_keeps_an_unloaded_one(tmp_path):
 
 
 def switched_on(server: Server) -> dict[str, Any]:
-    answer = sturdis("doctor", url_of(server), "--append-only", "--yes", "--json")
-    assert answer.returncode == 0, answer.stderr
-    told: dict[str, Any] = json.loads(answer.stdout)
-    return told
+    result = sturdis("doctor", url_of(server), "--append-only", "--yes", "--json")
+    assert result.returncode == 0, result.stderr
+    report: dict[str, Any] = json.loads(result.stdout)
+    return report
 
 
 def forgotten(data: Path) -> None:
@@ -247,7 +247,7 @@ def test_replaced_file_is_always_backed_up(tmp_path, is_link):
         (data / "appendonlydir").symlink_to(tmp_path / "fast")
     with start_server(data) as server:
         checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
-        (seen,) = (one["seen"] for one in checks if one["id"] == "persistence.appendonly")
+        (seen,) = (check["seen"] for check in checks if check["id"] == "persistence.appendonly")
         assert f"did not load {data}/appendonlydir" in seen
         (kept,) = switched_on(server)["kept"]
         assert not switched_on(server)["changed"], "the same again"
@@ -265,13 +265,15 @@ def test_unreadable_folder_is_not_empty(tmp_path):
     with start_server(data) as server:
         data.chmod(0)
         try:
-            answer = sturdis_of_an_ordinary_user("doctor", url_of(server), "--append-only", "--yes")
-            looked = sturdis_of_an_ordinary_user("verify", url_of(server), "--json")
+            result = sturdis_of_an_ordinary_user("doctor", url_of(server), "--append-only", "--yes")
+            verify_result = sturdis_of_an_ordinary_user("verify", url_of(server), "--json")
         finally:
             data.chmod(0o700)
-        assert error_code(answer) == "data.not_readable"
+        assert error_code(result) == "data.not_readable"
         assert server.info("persistence")["aof_enabled"] == "0"
-        checks = {one["id"]: one["verdict"] for one in json.loads(looked.stdout)["checks"]}
+        checks = {
+            check["id"]: check["verdict"] for check in json.loads(verify_result.stdout)["checks"]
+        }
         assert checks["persistence.appendonly"] == "fail"
 
 
@@ -284,10 +286,12 @@ def test_unreadable_snapshot_is_not_called_loaded(tmp_path):
     with start_server(data, *AOF) as server:
         data.chmod(0)
         try:
-            looked = sturdis_of_an_ordinary_user("verify", url_of(server), "--json")
+            verify_result = sturdis_of_an_ordinary_user("verify", url_of(server), "--json")
         finally:
             data.chmod(0o700)
-        checks = {one["id"]: one["verdict"] for one in json.loads(looked.stdout)["checks"]}
+        checks = {
+            check["id"]: check["verdict"] for check in json.loads(verify_result.stdout)["checks"]
+        }
         assert checks["persistence.loaded"] == "n/a"
 
 
@@ -303,8 +307,8 @@ def test_advised_snapshot_preserves_the_existing_one(tmp_path):
         shutil.copy(tmp_path / "other/dump.rdb", data)
         server.call("CONFIG", "SET", "slowlog-log-slower-than", 5000)
         checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
-        (do,) = (one["do"] for one in checks if one["id"] == "settings.lasting")
-        assert type_all(do)
+        (advice,) = (check["do"] for check in checks if check["id"] == "settings.lasting")
+        assert type_all(advice)
         wait_until(lambda: persistence(server, "rdb_saves") == "1", "the snapshot to begin")
         wait_until(lambda: persistence(server, "rdb_bgsave_in_progress") == "0", "its end")
     (data / "dump.rdb.copy").replace(data / "dump.rdb")
@@ -328,9 +332,9 @@ def test_older_aof_is_used_only_if_chosen(tmp_path):
     for choice, keys in (("To use the newer", "5"), ("To use the older", "2")):
         copied = tmp_path / f"of {keys}"
         shutil.copytree(data, copied, ignore=shutil.ignore_patterns("server.log"))
-        answer = sturdis("up", "--data", str(copied), *UP, "--", "true")
-        assert (answer.returncode, error_code(answer)) == (11, "data.newer_snapshot")
-        (line,) = re.findall(rf"{choice} .*:\n(.*)", answer.stderr)
+        result = sturdis("up", "--data", str(copied), *UP, "--", "true")
+        assert (result.returncode, error_code(result)) == (11, "data.newer_snapshot")
+        (line,) = re.findall(rf"{choice} .*:\n(.*)", result.stderr)
         type_line(line)
         with running("--data", str(copied), "--server", program) as up:
             assert up.cli("dbsize") == keys
@@ -345,8 +349,8 @@ def test_keeps_snapshot_of_a_server_that_started_empty(tmp_path):
     wait_until(lambda: time.time() > (data / "dump.rdb").stat().st_mtime + 1, "the next second")
     with start_server(data, *AOF) as server:
         fill(server, "new", 2)
-        told = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)
-    (finding,) = told["findings"]
+        report = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)
+    (finding,) = report["findings"]
     keep, back = advised_commands(finding["do"])
     (data / "server.log").unlink()
     with running("--data", str(data), "--server", "embedded") as up:
@@ -386,8 +390,8 @@ def test_a_server_in_a_container_is_found_and_reached_there(tmp_path):
         try:
             wait_until(lambda: (find_server(tmp_path)[0] or NOBODY).address != "", "its port")
             (tmp_path / "dump.rdb").write_bytes(start_corpus.EMPTY_BASE)
-            told = sturdis("repair", str(tmp_path))
+            result = sturdis("repair", str(tmp_path))
         finally:
             process.kill()
     enter = f"nsenter -t {process.pid} -n sturdis cli redis://127.0.0.1:6379 "
-    assert f"&& {enter}config set appendonly yes" in told.stderr
+    assert f"&& {enter}config set appendonly yes" in result.stderr

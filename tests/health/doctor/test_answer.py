@@ -44,8 +44,8 @@ def paused(waited: float, *events: Event) -> Diagnoses:
     sample = replace(IDLE, is_paused=True)
     samples = QueueSamples(sample, sample, standstill=Standstill(waited), history=History(events))
     info = {**healthy.INFO, "server_time_usec": f"{NOW}000000"}
-    found = run.judge_server(Spec(), sight(queues=[samples], after=info))
-    return replace(found, found=ranked([problem("memory.maxmemory", SERIOUS), *found.found]))
+    report = run.judge_server(Spec(), sight(queues=[samples], after=info))
+    return replace(report, found=ranked([problem("memory.maxmemory", SERIOUS), *report.found]))
 
 
 @pytest.mark.pure
@@ -53,7 +53,7 @@ def paused(waited: float, *events: Event) -> Diagnoses:
 def test_a_paused_queue_ranks_above_settings_and_says_since_when(waited, severity):
     first, _setting = paused(waited).found
     assert (first.id, first.severity, first.since) == ("queue.paused", severity, NOW - waited)
-    assert (first.prefix, first.queue, first.is_wrong_now) == ("bull", "mails", True)
+    assert (first.prefix, first.queue, first.is_active_problem) == ("bull", "mails", True)
 
 
 @pytest.mark.pure
@@ -98,17 +98,17 @@ def test_only_present_trouble_sets_the_status_with_now(seen, jobs_now, status, c
 )
 def test_a_rule_accepts_only_what_it_names(rule, left):
     queues = Queue("bull", "dead"), Queue("{a}", "dead"), Queue("bull", "mails[1]")
-    found = Diagnoses("x", [problem("workers.none").about(queue) for queue in queues], ())
-    result = accept(found, ignore.parse([rule]))
-    assert [one.place for one in result.found] == left
+    report = Diagnoses("x", [problem("workers.none").with_queue(queue) for queue in queues], ())
+    result = accept(report, ignore.parse([rule]))
+    assert [finding.place for finding in result.found] == left
     assert (len(result.accepted), result.exit_status) == (3 - len(left), int(bool(left)))
 
 
 @pytest.mark.pure
 def test_queue_rule_excludes_server_problems_and_accepts_former_ids():
-    found = Diagnoses("x", [problem("memory.maxmemory")], ())
-    assert accept(found, ignore.parse(["memory.maxmemory:*"])).exit_status == 1
-    assert accept(found, ignore.parse(["maxmemory.unset"])).counts == "no problems, 1 ignored"
+    report = Diagnoses("x", [problem("memory.maxmemory")], ())
+    assert accept(report, ignore.parse(["memory.maxmemory:*"])).exit_status == 1
+    assert accept(report, ignore.parse(["maxmemory.unset"])).counts == "no problems, 1 ignored"
 
 
 @pytest.mark.pure
@@ -116,25 +116,25 @@ def test_queue_rule_excludes_server_problems_and_accepts_former_ids():
     "text", ["", ":mails", "workers.none:", "*", "*:*", "a b", "redis://:pw@h"]
 )
 def test_rejects_invalid_rule_without_printing_it(text):
-    with pytest.raises(UsageError) as refusal:
+    with pytest.raises(UsageError) as exc_info:
         ignore.parse([text])
-    assert "pw@" not in refusal.value.what + refusal.value.why
+    assert "pw@" not in exc_info.value.what + exc_info.value.why
 
 
 @pytest.mark.pure
 @pytest.mark.parametrize("text", ["workers.none:", "redis://h"])
 def test_reports_invalid_spec_rule_with_line_number(text):
-    with pytest.raises(SpecError) as refusal:
+    with pytest.raises(SpecError) as exc_info:
         specfile.read(f"ignore:\n  - ping\n  - '{text}'\n", source="x")
-    assert "line 3" in refusal.value.why
+    assert "line 3" in exc_info.value.why
 
 
 @pytest.mark.pure
 def test_accepted_unknowns_do_not_affect_the_status():
-    refused = Unseen("it is refused")
-    found = run.judge_server(Spec(), sight(clients=refused, memory=refused))
-    assert diagnoses.values(found)["unseen_ids"] == ["unseen.clients.list", "unseen.queues.memory"]
-    half = accept(found, ignore.parse(["unseen.clients.list"]))
+    unavailable = Unseen("it is refused")
+    report = run.judge_server(Spec(), sight(clients=unavailable, memory=unavailable))
+    assert diagnoses.values(report)["unseen_ids"] == ["unseen.clients.list", "unseen.queues.memory"]
+    half = accept(report, ignore.parse(["unseen.clients.list"]))
     assert (half.exit_status, half.unseen[0].ids) == (3, ("queues.memory",))
     assert accept(half, ignore.parse(["queues.memory"])).exit_status == 0
 
@@ -143,11 +143,11 @@ def test_accepted_unknowns_do_not_affect_the_status():
 def test_unknown_and_failed_checks_are_accepted_separately():
     unknown = checks.check(Spec(), replace(healthy.HEALTHY, queues=Unseen("SCAN is refused")))
     rules = ignore.parse(["unseen.*"])
-    assert (unknown.exit_status, unknown.accepting(rules).exit_status) == (3, 0)
+    assert (unknown.exit_status, unknown.apply_ignore_rules(rules).exit_status) == (3, 0)
     info = {**healthy.INFO, "role": "slave", "master_host": "h", "master_port": "0"}
     failed = checks.check(Spec(), replace(healthy.HEALTHY, info=info))
-    assert failed.accepting(rules).exit_status == 1
-    accepted = failed.accepting(ignore.parse(["role"]))
+    assert failed.apply_ignore_rules(rules).exit_status == 1
+    accepted = failed.apply_ignore_rules(ignore.parse(["role"]))
     (suite,) = ET.fromstring(junit.of_report(accepted))  # noqa: S314  our own
     assert (accepted.exit_status, suite.get("failures")) == (0, "0")
     assert accepted.counts.endswith(", 1 accepted")
@@ -165,20 +165,22 @@ def test_checks_are_accepted_per_queue_across_masters():
         for port, name in enumerate(("audit", "mails"), 1)
     ]
     for report in (checks.check(Spec(), keeping("audit", "mails")), merge_reports("x", nodes, {})):
-        half = report.accepting(ignore.parse(["bullmq.retention:audit"]))
-        (left,) = (one for one in half.findings if one.check == "bullmq.retention")
+        half = report.apply_ignore_rules(ignore.parse(["bullmq.retention:audit"]))
+        (left,) = (finding for finding in half.findings if finding.check == "bullmq.retention")
         assert (left.seen, half.verdict) == ("bull:mails: 20,000 completed jobs", Verdict.WARN)
         assert "audit" not in left.do
-        assert report.accepting(ignore.parse(["*:audit", "*:mails"])).verdict is Verdict.PASS
+        assert (
+            report.apply_ignore_rules(ignore.parse(["*:audit", "*:mails"])).verdict is Verdict.PASS
+        )
 
 
 @pytest.mark.slow
 @pytest.mark.pure
 def test_risk_of_1000_queues_is_folded():
     names = [f"q{number}" for number in range(1_000)]
-    found = run.judge_server(Spec(), replace(sight(), server=keeping(*names)))
-    assert [one.queue for one in found.found if one.id == "bullmq.retention"] == names
-    text = diagnoses.text(replace(found, found=[problem("ping"), *found.found]), verbose=False)
+    report = run.judge_server(Spec(), replace(sight(), server=keeping(*names)))
+    assert [finding.queue for finding in report.found if finding.id == "bullmq.retention"] == names
+    text = diagnoses.text(replace(report, found=[problem("ping"), *report.found]), verbose=False)
     assert text.count("[bullmq.retention]") == 1
     assert "The same applies to 990 more queues: " in text
     assert len(text.splitlines()) < 60
@@ -205,10 +207,10 @@ def test_one_spec_accepts_a_dead_letter_queue_for_all_three_commands(tmp_path):
     assert check.stderr == (
         "Note: REDIS_URL is ignored because the command line specifies another server.\n"
     )
-    by_id = {one["id"]: one for one in json.loads(verify.stdout)["checks"]}
+    by_id = {entry["id"]: entry for entry in json.loads(verify.stdout)["checks"]}
     assert (verify.returncode, by_id["configuration"]["verdict"]) == (0, "n/a"), verify
     assert by_id["persistence.appendonly"]["accepted"]
-    told = json.loads(doctor.stdout)
-    assert (doctor.returncode, told["findings"]) == (0, []), doctor
-    assert [one["queue"] for one in told["accepted"][:2]] == ["dead", "dead"]
+    report = json.loads(doctor.stdout)
+    assert (doctor.returncode, report["findings"]) == (0, []), doctor
+    assert [finding["queue"] for finding in report["accepted"][:2]] == ["dead", "dead"]
     assert 'workers.nome does not match any finding. Did you mean "workers.none"?' in doctor.stderr

@@ -66,9 +66,9 @@ def test_unwritable_aof_is_disabled_again(tmp_path):
         server.call("SET", "key", "x" * 100_000)
         _soft, hard = resource.prlimit(server.process.pid, resource.RLIMIT_FSIZE)
         resource.prlimit(server.process.pid, resource.RLIMIT_FSIZE, (50_000, hard))
-        answer = sturdis("doctor", url_of(server), "--append-only", "--yes")
-        assert answer.returncode == 13
-        assert "error[target.rewrite_failed]" in answer.stderr
+        result = sturdis("doctor", url_of(server), "--append-only", "--yes")
+        assert result.returncode == 13
+        assert "error[target.rewrite_failed]" in result.stderr
         assert persistence(server, "aof_enabled") == "0"
 
 
@@ -81,8 +81,8 @@ def test_skips_folder_that_the_server_sees_differently(tmp_path):
     mount = f'mount --bind {tmp_path}/real {data} && exec "$@"'
     before = ("unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh")
     with start_server(data, before=before) as server:
-        answer = sturdis("doctor", url_of(server), "--append-only", "--yes")
-        assert (answer.returncode, error_code(answer)) == (13, "target.files_elsewhere")
+        result = sturdis("doctor", url_of(server), "--append-only", "--yes")
+        assert (result.returncode, error_code(result)) == (13, "target.files_elsewhere")
         assert persistence(server, "aof_enabled") == "0"
 
 

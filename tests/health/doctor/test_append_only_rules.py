@@ -26,9 +26,9 @@ SEEN = SwitchOnFacts(
 
 
 def refusal(seen):
-    with pytest.raises(DataError) as refused:
+    with pytest.raises(DataError) as exc_info:
         switch_on_plan(seen, COMMANDS)
-    return refused.value.code
+    return exc_info.value.code
 
 
 def test_enabled_aof_needs_no_change():
@@ -50,11 +50,11 @@ def test_a_folder_that_another_server_writes_to_is_left_alone(files):
 
 def test_plan_lists_backups_and_unknowns():
     snapshot = OldSnapshot("/data/dump.rdb", "/data/dump.rdb.copy", 5)
-    seen = replace(SEEN, old=OldFile(PLACE, 0), snapshot=snapshot)
-    kept = str(switch_on_plan(seen, COMMANDS))
-    assert "1. Make a copy of /data/appendonlydir (0 B)" in kept
-    assert "2. Keep a copy of /data/dump.rdb as /data/dump.rdb.copy" in kept
-    assert "3. Save a snapshot with BGSAVE" in kept
-    assert "BGSAVE" not in str(switch_on_plan(replace(seen, keys=4), COMMANDS))
+    facts = replace(SEEN, old=OldFile(PLACE, 0), snapshot=snapshot)
+    plan_text = str(switch_on_plan(facts, COMMANDS))
+    assert "1. Make a copy of /data/appendonlydir (0 B)" in plan_text
+    assert "2. Keep a copy of /data/dump.rdb as /data/dump.rdb.copy" in plan_text
+    assert "3. Save a snapshot with BGSAVE" in plan_text
+    assert "BGSAVE" not in str(switch_on_plan(replace(facts, keys=4), COMMANDS))
     hidden = str(switch_on_plan(replace(SEEN, neighbours=NotVisible("of root")), COMMANDS))
     assert "of root" in hidden

@@ -48,13 +48,13 @@ def test_a_worker_that_starts_opens_both_its_connections(ages, count):
 def test_a_queue_is_sampled_again_if_its_workers_may_be_restarting(waited, worked, may_settle):
     history = History([Event(worked, "completed", "1")])
     (samples,) = queue(IDLE, history=history, standstill=Standstill(waited))
-    assert samples.may_settle == may_settle
+    assert samples.needs_another_sample == may_settle
 
 
 def test_a_burst_that_has_ended_is_no_growing_backlog():
     events = [Event(n / 100, "waiting", str(n)) for n in range(200, 900)]
     events += [Event(n, "active", f"old-{n}") for n in range(9)]
-    history = History(sorted(events, key=lambda one: -one.age), waiting=[Job("7", added=9)])
+    history = History(sorted(events, key=lambda event: -event.age), waiting=[Job("7", added=9)])
     before = replace(CALM, counts={"waiting": 700, "active": 1})
     for waiting, names in ((698, []), (800, ["queue.backlog"])):
         after = replace(before, counts={"waiting": waiting, "active": 1}, next_jobs=("8",))
@@ -93,8 +93,8 @@ def test_worker_running_stall_checks_is_not_disconnected(checked, is_silent):
 @pytest.mark.parametrize(("writers", "added", "count"), [(1, 60, 1), (2, 60, 0), (1, 3, 0)])
 def test_workers_without_any_producer_are_a_note(writers, added, count):
     samples = queue(EMPTY, history=History([Event(added, "added", "5")]))
-    seen = sight(queues=samples, clients=[WORKER, *[SCRIPTS] * writers])
-    assert (ids(seen), sum("no separate producer" in note for note in notes(seen))) == ([], count)
+    facts = sight(queues=samples, clients=[WORKER, *[SCRIPTS] * writers])
+    assert (ids(facts), sum("no separate producer" in note for note in notes(facts))) == ([], count)
 
 
 @pytest.mark.parametrize(
@@ -105,8 +105,8 @@ def test_jobs_that_one_worker_completes_at_once_are_a_note(durations, workers, c
     jobs = [
         Job(str(n), "mail", started=9 + took, finished=9) for n, took in enumerate(durations * 4)
     ]
-    seen = sight(queues=queue(CALM, history=History(completed=jobs)), clients=[WORKER] * workers)
-    assert sum("empty or outdated processor" in note for note in notes(seen)) == count
+    facts = sight(queues=queue(CALM, history=History(completed=jobs)), clients=[WORKER] * workers)
+    assert sum("empty or outdated processor" in note for note in notes(facts)) == count
 
 
 def test_names_the_only_failing_worker():
@@ -138,17 +138,17 @@ FAILS_PARENT = History(failed=[Job("2", options=frozenset({"fpof"}))])
     ],
 )
 def test_a_defect_is_named_if_release_and_symptom_fit(kind, release, history, reference):
-    found = with_problem(kind, release, history)
-    assert reference in found.why
-    assert ("Known bug" in found.why) == ("Upgrade BullMQ to" in found.do) == bool(reference)
+    finding = with_problem(kind, release, history)
+    assert reference in finding.why
+    assert ("Known bug" in finding.why) == ("Upgrade BullMQ to" in finding.do) == bool(reference)
 
 
 def test_bull_defect_is_not_blamed_without_a_known_release():
-    found = with_problem(Kind.SCHEDULER_STRAY, "", has_settings=False)
-    assert not re.search(r"(?i)bug|upgrade|\d\.\d+\.\d", found.why + found.do)
+    finding = with_problem(Kind.SCHEDULER_STRAY, "", has_settings=False)
+    assert not re.search(r"(?i)bug|upgrade|\d\.\d+\.\d", finding.why + finding.do)
 
 
-@pytest.mark.parametrize("defect", releases.OF_BULLMQ, ids=lambda one: one.reference)
+@pytest.mark.parametrize("defect", releases.OF_BULLMQ, ids=lambda defect: defect.reference)
 def test_the_advised_release_has_no_defect_with_that_symptom(defect):
     assert defect in releases.with_symptom(".".join(map(str, defect.first)), defect.symptom)
     assert releases.with_symptom(defect.better, defect.symptom) == ()
@@ -168,37 +168,45 @@ def loaded(cpu, slow=(), **calls):
 
 
 def test_a_costly_command_names_its_feature_and_the_longest_queue():
-    found = only(loaded(0.9, linsert=(300, 1_500_000), evalsha=(300, 1_700_000)))
-    assert (found.id, found.queue, "priority" in found.why) == ("load.costly", "imports", True)
-    assert "probably" in found.seen
+    finding = only(loaded(0.9, linsert=(300, 1_500_000), evalsha=(300, 1_700_000)))
+    assert (finding.id, finding.queue, "priority" in finding.why) == (
+        "load.costly",
+        "imports",
+        True,
+    )
+    assert "probably" in finding.seen
 
 
 def test_slowlog_identifies_the_queue():
     slow = [SlowCommand(1, 0.02, "lrem", "bull:mails:wait", "")]
-    found = only(loaded(0.9, slow, lrem=(80, 1_600_000)))
-    assert (found.queue, "probably" in found.seen) == ("mails", False)
+    finding = only(loaded(0.9, slow, lrem=(80, 1_600_000)))
+    assert (finding.queue, "probably" in finding.seen) == ("mails", False)
 
 
 def test_commands_delayed_by_a_busy_host_are_not_load():
-    seen = loaded(0.05, lrem=(80, 1_600_000))
-    assert (ids(seen), notes(seen)) == ([], ())
+    facts = loaded(0.05, lrem=(80, 1_600_000))
+    assert (ids(facts), notes(facts)) == ([], ())
 
 
 def test_high_job_volume_is_a_note_on_its_queue():
-    seen = loaded(0.6, incr=(900, 900), lrem=(900, 900), rpoplpush=(900, 900))
-    assert ids(seen) == []
-    assert "100% of the new jobs were added to bull:mails" in notes(seen)[0]
+    facts = loaded(0.6, incr=(900, 900), lrem=(900, 900), rpoplpush=(900, 900))
+    assert ids(facts) == []
+    assert "100% of the new jobs were added to bull:mails" in notes(facts)[0]
 
 
 def test_reports_polling_that_finds_no_job():
-    found = only(loaded(0.3, bzpopmin=(1500, 9000), rpoplpush=(1500, 900)))
-    assert (found.id, found.queue, "drainDelay" in found.do) == ("load.polling", "mails", True)
+    finding = only(loaded(0.3, bzpopmin=(1500, 9000), rpoplpush=(1500, 900)))
+    assert (finding.id, finding.queue, "drainDelay" in finding.do) == (
+        "load.polling",
+        "mails",
+        True,
+    )
 
 
 def test_idle_workers_with_a_tiny_drain_delay_are_a_note():
-    seen = loaded(0.01, bzpopmin=(20, 90), evalsha=(20, 900), zrangebyscore=(200, 90))
-    assert ids(seen) == []
-    assert "10,400,000 commands per day. The workers of bull:mails poll 10 times" in notes(seen)[0]
+    facts = loaded(0.01, bzpopmin=(20, 90), evalsha=(20, 900), zrangebyscore=(200, 90))
+    assert ids(facts) == []
+    assert "10,400,000 commands per day. The workers of bull:mails poll 10 times" in notes(facts)[0]
 
 
 def test_memory_advice_includes_prevention():
@@ -208,8 +216,8 @@ def test_memory_advice_includes_prevention():
 
 
 def test_after_a_flush_the_schedulers_have_to_be_added_again():
-    found = only(sight(flushes={"flushdb": 1}, queues=queue(CALM), clients=[client(NAME)]))
-    assert "Restart the application that adds your job schedulers" in found.do
+    finding = only(sight(flushes={"flushdb": 1}, queues=queue(CALM), clients=[client(NAME)]))
+    assert "Restart the application that adds your job schedulers" in finding.do
 
 
 def test_bull_producer_needs_only_one_connection():
@@ -244,9 +252,9 @@ def test_suspects_done_callback_if_bull_completes_nothing(is_of_bull, completed,
 
 def test_first_stall_is_a_note_with_a_fix():
     history = History([Event(80, "active", "6"), Event(20, "stalled", "6")])
-    seen = sight(queues=queue(CALM, history=history), clients=[WORKER])
-    assert ids(seen) == []
-    assert any("may run twice" in note and "lockDuration" in note for note in notes(seen))
+    facts = sight(queues=queue(CALM, history=history), clients=[WORKER])
+    assert ids(facts) == []
+    assert any("may run twice" in note and "lockDuration" in note for note in notes(facts))
 
 
 @pytest.mark.parametrize(("size", "is_advised"), [(2 << 20, False), (100 << 20, True)])

@@ -55,7 +55,11 @@ def server(tmp_path) -> Iterator[Server]:
 
 
 def about_workers(server: Server) -> dict[str, Diagnosis]:
-    return {one.queue: one for one in examined(server).found if one.id.startswith("workers.")}
+    return {
+        finding.queue: finding
+        for finding in examined(server).found
+        if finding.id.startswith("workers.")
+    }
 
 
 @pytest.mark.slow
@@ -93,10 +97,10 @@ def test_detects_connections_dropped_by_a_proxy(app, server):
         lambda: all(int(client["idle"]) > 12 for client in worker_connections(server, "proxied")),
         "silence",
     )
-    found = about_workers(server)["proxied"]
-    assert "Possible causes:\n- a NAT" in found.why
-    assert "socketTimeout" in found.do
-    assert found.since is not None
+    finding = about_workers(server)["proxied"]
+    assert "Possible causes:\n- a NAT" in finding.why
+    assert "socketTimeout" in finding.do
+    assert finding.since is not None
     app.do("notice-drops")
     app.await_all_jobs("proxied")
     app.do("forget")
@@ -127,9 +131,9 @@ def test_detects_worker_stuck_on_the_former_master(app, server, tmp_path):
         app.await_all_jobs("proxied")
         fail_over(app, server, new)
         wait_until(lambda: not new.call("EXISTS", "bull:proxied:stalled-check"), "the last mark")
-        found = about_workers(new)["proxied"]
-        assert "former master" in found.why
-        assert "reconnectOnError" in found.do
+        finding = about_workers(new)["proxied"]
+        assert "former master" in finding.why
+        assert "reconnectOnError" in finding.do
         app.do("follow-failovers")
         app.await_all_jobs("proxied")
         fail_over(app, new, server)
@@ -155,12 +159,12 @@ def test_schedulers_run_again_after_a_flush(app, server, tmp_path):
     app.do("schedule", server)
     wait_until(runs, "the first run")
     server.call("FLUSHDB")
-    found = told(examined(server), "keys.flushed")
+    finding = told(examined(server), "keys.flushed")
     before = runs()
     assert server.call("EXISTS", "bull:cron:repeat") == 0
-    assert "Restart the application that adds your job schedulers" in found.do
+    assert "Restart the application that adds your job schedulers" in finding.do
     app.do("schedule", server)
-    type_commands(found.do, tmp_path)
+    type_commands(finding.do, tmp_path)
     wait_until(lambda: runs() > before + 3, "further runs")
     assert ids(examined(server)) == set()
 
@@ -198,5 +202,9 @@ while now() < began + 1.05 do end
 def test_blocking_script_is_attributed_to_its_queue(server):
     server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
     server.call("EVAL", BLOCK, 1, "bull:mails:completed", "a job's secret")
-    found = told(examined(server), "load.costly")
-    assert (found.queue, "clean()" in found.why, "secret" in str(found)) == ("mails", True, False)
+    finding = told(examined(server), "load.costly")
+    assert (finding.queue, "clean()" in finding.why, "secret" in str(finding)) == (
+        "mails",
+        True,
+        False,
+    )

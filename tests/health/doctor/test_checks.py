@@ -58,13 +58,16 @@ ILL = [
 def told(facts: ServerFacts) -> list[tuple[str, Severity, str]]:
     quiet = replace(facts, round_trip=NOT_TRIED, features=NOT_TRIED, job=NOT_TRIED)
     seen = RunningServer("x", quiet, NOT_SAMPLED, NotVisible("elsewhere"))
-    return [(one.id, one.severity, one.do) for one in run.judge_server(Spec(), seen).found]
+    return [
+        (finding.id, finding.severity, finding.do)
+        for finding in run.judge_server(Spec(), seen).found
+    ]
 
 
 @pytest.mark.parametrize(("facts", "name", "severity", "do"), ILL)
 def test_failed_check_is_reported_with_advice(facts, name, severity, do):
-    ((found, how_bad, next_command),) = told(facts)
-    assert (found, how_bad, do in next_command) == (name, severity, True)
+    ((finding_id, actual_severity, next_command),) = told(facts)
+    assert (finding_id, actual_severity, do in next_command) == (name, severity, True)
 
 
 def test_values_just_within_limits_are_not_reported():

@@ -31,9 +31,9 @@ def test_reports_unsynced_writes_until_the_advice_is_followed(tmp_path, server):
         ended = threading.Event()
 
         def write() -> None:
-            with Link(address) as link:
+            with Link(address) as conn:
                 while not ended.wait(0.02):
-                    link.call("INCR", "n")
+                    conn.call("INCR", "n")
 
         writing = threading.Thread(target=write)
         writing.start()
@@ -45,11 +45,11 @@ def test_reports_unsynced_writes_until_the_advice_is_followed(tmp_path, server):
                 lambda: shim.count(SwitchWord.COMPLETED) > so_far + 1, "one by the clock ahead"
             )
             shim.set_clock(0.0)
-            (told,) = unsynced(str(address))
-            with Link(address) as link:
-                for command in advised_commands(told):
-                    words = command.split()
-                    link.call(*words[words.index(str(address)) + 1 :])
+            (advice,) = unsynced(str(address))
+            with Link(address) as conn:
+                for command in advised_commands(advice):
+                    args = command.split()
+                    conn.call(*args[args.index(str(address)) + 1 :])
             assert not unsynced(str(address))
         finally:
             ended.set()
@@ -57,4 +57,4 @@ def test_reports_unsynced_writes_until_the_advice_is_followed(tmp_path, server):
 
 
 def unsynced(url: str) -> list[str]:
-    return [one.do for one in run.doctor(url).found if one.id == "disk.unsynced"]
+    return [finding.do for finding in run.doctor(url).found if finding.id == "disk.unsynced"]

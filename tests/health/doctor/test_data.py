@@ -44,16 +44,19 @@ def rewritten(folder: Path, server: str) -> Path:
 @pytest.mark.parametrize("server", SERVERS)
 def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
     data = rewritten(tmp_path / "data", server)
-    whole = doctor(data)
-    assert (whole.exit_status, whole.notes[0]) == (0, "the base file's checksum is correct")
+    intact_report = doctor(data)
+    assert (intact_report.exit_status, intact_report.notes[0]) == (
+        0,
+        "the base file's checksum is correct",
+    )
     (base,) = (data / "appendonlydir").glob("*.base.rdb")
     flip(base, base.stat().st_size // 2)
-    (found,) = doctor(data).found
-    assert found.id == "aof.damaged"
-    assert str(base) in found.seen
-    answer = sturdis("up", "--data", str(data), "--server", server, *FREE)
-    assert (answer.returncode, error_code(answer)) == (11, "data.corrupt")
-    assert f"\n    sturdis repair {data}\n" in answer.stderr
+    (finding,) = doctor(data).found
+    assert finding.id == "aof.damaged"
+    assert str(base) in finding.seen
+    result = sturdis("up", "--data", str(data), "--server", server, *FREE)
+    assert (result.returncode, error_code(result)) == (11, "data.corrupt")
+    assert f"\n    sturdis repair {data}\n" in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -66,9 +69,9 @@ def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
 )
 def test_other_data_format_is_not_damage_by_itself(name, content, tmp_path):
     (tmp_path / name).write_bytes(content)
-    found = doctor(tmp_path)
-    assert (found.exit_status, found.found) == (0, ())
-    assert found.notes[-1].startswith(f"{name} is a")
+    report = doctor(tmp_path)
+    assert (report.exit_status, report.found) == (0, ())
+    assert report.notes[-1].startswith(f"{name} is a")
     (tmp_path / name).write_bytes(content.replace(b"\x01k", b"\x07k").replace(b"*3", b"*x"))
     (damaged,) = doctor(tmp_path).found
     assert advised_commands(damaged.do)[0].startswith("mkdir "), "repair takes it in the other form"
@@ -78,12 +81,12 @@ def test_empty_folder_is_not_called_healthy(tmp_path):
     data = rewritten(tmp_path / "data", str(binaries.find_embedded()))
     shutil.copytree(data / "appendonlydir", tmp_path / "other/aof")
     (tmp_path / "empty/lost+found").mkdir(parents=True)
-    for folder, words in (
+    for folder, expected in (
         (data / "appendonlydir", f"sturdis doctor --data {data}"),
         (tmp_path / "other", "aof/appendonly.aof.manifest"),
         (tmp_path / "empty", "found nothing"),
         (Path("/etc"), "contains no Redis or Valkey data"),
     ):
-        found = doctor(folder)
-        assert (found.exit_status, found.found) == (3, ())
-        assert words in found.unseen[0].reason
+        report = doctor(folder)
+        assert (report.exit_status, report.found) == (3, ())
+        assert expected in report.unseen[0].reason

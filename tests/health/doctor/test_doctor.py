@@ -45,9 +45,9 @@ def test_healthy_deployment_under_load_has_no_findings(tmp_path):
         port = int(up.ready["port"])
         with load(Address(LOOPBACK, port), tmp_path, "python", rate=200):
             wait_for_events(tmp_path, Done, 50)
-            found = examined(up.url)
+            report = examined(up.url)
             # On a busy machine the workers really fall behind.
-            assert (ids(found) - {"queue.backlog"}, found.unseen) == (set(), ()), found.found
+            assert (ids(report) - {"queue.backlog"}, report.unseen) == (set(), ()), report.found
             data = Path(up.ready["data"])
             for _ in range(10):  # its end is mid-write at any moment
                 files = observe_files.look(data, is_live=True)
@@ -66,8 +66,8 @@ def test_uses_the_password_without_printing_it(tmp_path):
         asyncio.run(add(up.url.replace("//", "//:not%20to%20be%20shown@"), 2))
         inside = sturdis("doctor", up.url, "--password-file", str(secret), "--json")
         assert (inside.returncode, inside.stderr) == (1, ""), inside
-        (one,) = (x for x in json.loads(inside.stdout)["findings"] if x["id"] == "workers.none")
-        assert f"sturdis cli {up.url} --password-file {secret} client list" in one["do"]
+        (finding,) = (x for x in json.loads(inside.stdout)["findings"] if x["id"] == "workers.none")
+        assert f"sturdis cli {up.url} --password-file {secret} client list" in finding["do"]
         assert "not to be" not in inside.stdout
 
 
@@ -82,11 +82,11 @@ def test_reports_connected_workers_that_fetch_nothing(server, tmp_path, language
         os.kill(workers.pid, signal.SIGSTOP)
         try:
             asyncio.run(add(url_of(server), 5, "one"))
-            found = examined(server)
+            report = examined(server)
         finally:
             os.kill(workers.pid, signal.SIGCONT)
-        assert ids(found) == {"workers.idle"}
-        stuck = told(found, "workers.idle")
+        assert ids(report) == {"workers.idle"}
+        stuck = told(report, "workers.idle")
         assert "bull:one: 5 jobs are waiting, and the next in line was added" in stuck.seen
         assert re.search(r"\d+ worker connections?: ", stuck.seen)
 
@@ -103,23 +103,23 @@ def test_full_memory_is_explained_and_advice_frees_it(server, tmp_path):
     limit = int(server.info("memory")["used_memory"]) - (1 << 20)
     server.call("CONFIG", "SET", "maxmemory", limit)
     with again_and_again(lambda: asyncio.run(faults.add(server, 20))):
-        found = examined(server)
-    assert {"errors.rising", "memory.used"} <= ids(found)
-    full, rising = told(found, "memory.used"), told(found, "errors.rising")
+        report = examined(server)
+    assert {"errors.rising", "memory.used"} <= ids(report)
+    full, rising = told(report, "memory.used"), told(report, "errors.rising")
     assert "OOM errors in" in rising.seen
     held = re.search(r"completed jobs in bull:one \((\d+)\): ([\d.]+) MiB", full.seen)
     assert held is not None
     assert float(held[2]) * 2**20 > int(held[1]) * 30_000, "the jobs' data is measured"
     assert "waiting" not in full.do
-    assert found.found[0].id == "memory.used"
-    assert not any(re.search(r"(?i)\bstart (the|a) worker", one.do) for one in found.found)
-    words = advised_commands(full.do)[0].split()[1:]
-    asked = sturdis(*words)
-    assert (asked.returncode, "usage.not_agreed" in asked.stderr) == (2, True)
+    assert report.found[0].id == "memory.used"
+    assert not any(re.search(r"(?i)\bstart (the|a) worker", finding.do) for finding in report.found)
+    args = advised_commands(full.do)[0].split()[1:]
+    unconfirmed = sturdis(*args)
+    assert (unconfirmed.returncode, "usage.not_agreed" in unconfirmed.stderr) == (2, True)
     completed = completed_jobs(server)
     environ = {**os.environ, "REDIS_URL": "redis://127.0.0.1:1"}
-    answer = sturdis(*words, "--yes", env=environ)
-    assert answer.stdout.startswith("Deleted "), answer
+    result = sturdis(*args, "--yes", env=environ)
+    assert result.stdout.startswith("Deleted "), result
     assert completed_jobs(server) < completed
     assert server.call("LLEN", "bull:one:wait") == 20
     assert isinstance(server.call("SET", "there is", "room"), bytes)
@@ -132,15 +132,15 @@ def completed_jobs(server: Server) -> int:
 
 @pytest.mark.slow
 def test_reports_expensive_connections(server):
-    with contextlib.ExitStack() as open_ones:
-        watching = open_ones.enter_context(socket.create_connection((LOOPBACK, server.port)))
+    with contextlib.ExitStack() as stack:
+        watching = stack.enter_context(socket.create_connection((LOOPBACK, server.port)))
         watching.sendall(b"MONITOR\r\n")
-        waiting = open_ones.enter_context(socket.create_connection((LOOPBACK, server.port)))
+        waiting = stack.enter_context(socket.create_connection((LOOPBACK, server.port)))
         waiting.sendall(b"BZPOPMIN bull:mails:marker 0\r\n")
         wait_until(lambda: server.info("clients")["blocked_clients"] == "1", "it blocks")
         with again_and_again(lambda: socket.create_connection((LOOPBACK, server.port)).close()):
-            found = examined(server)
-    assert ids(found) == {"clients.slow", "clients.contract", "clients.churn"}
+            report = examined(server)
+    assert ids(report) == {"clients.slow", "clients.contract", "clients.churn"}
 
 
 @contextlib.contextmanager
@@ -165,7 +165,7 @@ def again_and_again(act: Callable[[], object]) -> Iterator[None]:
 @pytest.mark.tier("compiler")
 @pytest.mark.tier("redis-8.0")
 def test_reports_currently_slow_disk(tmp_path):
-    (row,) = (one for one in matrix.ROWS if str(one) == "redis-8.0")
+    (row,) = (candidate for candidate in matrix.ROWS if str(candidate) == "redis-8.0")
     data = tmp_path / "data"
     data.mkdir()
     disk = Shim(tmp_path / "shim", data)
@@ -174,17 +174,19 @@ def test_reports_currently_slow_disk(tmp_path):
         contextlib.closing(disk),
         start_server(data, *SETTINGS, server=row.server, before=preloaded) as server,
     ):
-        disk.slow_down(1.0, 1.0, seed=1)
+        disk.set_fsync_delay(1.0, 1.0, seed=1)
         with again_and_again(lambda: server.call("INCR", "counter")):
-            found = examined(server)
-        assert "disk.slow" in {one.id for one in found.found}
-        assert "an fsync was running in" in told(found, "disk.slow").seen
+            report = examined(server)
+        assert "disk.slow" in {finding.id for finding in report.found}
+        assert "an fsync was running in" in told(report, "disk.slow").seen
 
 
 @pytest.mark.tier("proc")
 def test_any_server_that_runs_on_a_folder_is_noticed(server, tmp_path):
-    found, _hidden = find_server(tmp_path / "data")
-    assert found == FolderServer(server.process.pid, url_of(server), has_file=True, keys=0)
+    detected_server, _hidden = find_server(tmp_path / "data")
+    assert detected_server == FolderServer(
+        server.process.pid, url_of(server), has_file=True, keys=0
+    )
     assert find_server(tmp_path) == (None, ())
     server.kill()
     assert find_server(tmp_path / "data") == (None, ())
@@ -199,10 +201,12 @@ def test_flipped_byte_under_a_running_server_is_fixed_from_memory(tmp_path):
         assert ids(examined(up.url)) == set()
         path = next((data / "appendonlydir").glob("*.incr.aof"))
         damage(path)
-        found = examined(up.url)
-        assert ids(found) == {"aof.damaged"}
-        assert f"{path} is damaged after byte " in told(found, "aof.damaged").seen
-        assert advised_commands(told(found, "aof.damaged").do)[0].startswith("sturdis cli redis://")
+        report = examined(up.url)
+        assert ids(report) == {"aof.damaged"}
+        assert f"{path} is damaged after byte " in told(report, "aof.damaged").seen
+        assert advised_commands(told(report, "aof.damaged").do)[0].startswith(
+            "sturdis cli redis://"
+        )
         up.cli("bgrewriteaof")
         wait_until(lambda: not path.exists(), "the rewrite")
         assert ids(examined(up.url)) == set()
@@ -212,9 +216,9 @@ def test_flipped_byte_under_a_running_server_is_fixed_from_memory(tmp_path):
 def damage(path: Path) -> None:
     """Corrupt the first byte of a command in the middle of the file."""
     content = path.read_bytes()
-    at = content.index(b"*3\r\n", len(content) // 2)
+    offset = content.index(b"*3\r\n", len(content) // 2)
     with path.open("r+b") as file:
-        file.seek(at)
+        file.seek(offset)
         file.write(b"!")
 
 
@@ -224,23 +228,23 @@ def test_checks_stopped_folder_for_startup_problems(tmp_path):
         for number in range(100):
             up.cli("set", f"key:{number}", "value")
     path = next((data / "appendonlydir").glob("*.incr.aof"))
-    whole = path.read_bytes()
+    original = path.read_bytes()
 
-    def found() -> set[str]:
+    def get_finding_ids() -> set[str]:
         return ids(run.doctor(data=data))
 
-    assert found() == set()
-    path.write_bytes(whole[:-5])
+    assert get_finding_ids() == set()
+    path.write_bytes(original[:-5])
     (data / "appendonlydir/temp-rewriteaof-1.aof").write_bytes(b"x" * 10)
-    assert found() == {"aof.torn", "aof.stale"}
-    path.write_bytes(whole)
+    assert get_finding_ids() == {"aof.torn", "aof.stale"}
+    path.write_bytes(original)
     damage(path)
-    answer = sturdis("doctor", "--data", str(data), "--json")
-    first = json.loads(answer.stdout)["findings"][0]
-    assert (answer.returncode, first["id"], first["severity"]) == (1, "aof.damaged", "critical")
+    result = sturdis("doctor", "--data", str(data), "--json")
+    first = json.loads(result.stdout)["findings"][0]
+    assert (result.returncode, first["id"], first["severity"]) == (1, "aof.damaged", "critical")
     assert advised_commands(first["do"]) == [f"sturdis repair {data} --dry-run"]
     path.unlink()
-    assert "aof.damaged" in found()
+    assert "aof.damaged" in get_finding_ids()
 
 
 @pytest.mark.parametrize(
@@ -254,15 +258,15 @@ def test_checks_stopped_folder_for_startup_problems(tmp_path):
     ],
 )
 def test_rejects_conflicting_options(words, why):
-    answer = sturdis("doctor", *words)
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert why in answer.stderr
+    result = sturdis("doctor", *words)
+    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert why in result.stderr
 
 
 def test_reports_unreadable_and_missing_targets(server):
     server.call("ACL", "SETUSER", "default", "-client|list", "-scan")
-    found = examined(server)
-    reasons = " ".join(one.reason for one in found.unseen)
+    report = examined(server)
+    reasons = " ".join(gap.reason for gap in report.unseen)
     assert "CLIENT LIST is refused: NOPERM" in reasons
     assert "SCAN" in reasons
     assert sturdis("doctor", "redis://127.0.0.1:1").returncode == 13

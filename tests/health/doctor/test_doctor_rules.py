@@ -38,21 +38,21 @@ def diagnosis(name: str, severity: Severity) -> Diagnosis:
 
 
 def test_healthy_deployment_has_no_findings():
-    found = run.judge(SPEC, HEALTHY)
-    assert (found.found, found.unseen, found.exit_status) == ((), (), 0)
-    assert (found.verdict, found.counts) == ("well", "no problems")
+    report = run.judge(SPEC, HEALTHY)
+    assert (report.found, report.unseen, report.exit_status) == ((), (), 0)
+    assert (report.verdict, report.counts) == ("well", "no problems")
 
 
 @given(st.lists(st.builds(diagnosis, st.sampled_from("abcd"), st.sampled_from(Severity))))
 def test_findings_are_unique_and_stably_sorted_by_severity(found):
-    told = ranked(found)
-    assert set(told) == set(found)
-    assert len(set(told)) == len(told)
-    weights = [RANKS.index(one.severity) for one in told]
+    ranking = ranked(found)
+    assert set(ranking) == set(found)
+    assert len(set(ranking)) == len(ranking)
+    weights = [RANKS.index(finding.severity) for finding in ranking]
     assert weights == sorted(weights)
     for rank in RANKS:
-        of_rank = [one for one in told if one.severity is rank]
-        assert of_rank == [one for one in dict.fromkeys(found) if one.severity is rank]
+        of_rank = [finding for finding in ranking if finding.severity is rank]
+        assert of_rank == [finding for finding in dict.fromkeys(found) if finding.severity is rank]
 
 
 @pytest.mark.parametrize(
@@ -62,22 +62,24 @@ def test_findings_are_unique_and_stably_sorted_by_severity(found):
     ],
 )  # fmt: skip
 def test_problem_outranks_unknown_in_the_status(found, unseen, status, verdict):
-    told = Diagnoses("x", [diagnosis("a", Severity.MINOR)] * found, [Unseen("b")] * unseen)
-    assert (told.exit_status, told.verdict) == (status, verdict)
+    report = Diagnoses("x", [diagnosis("a", Severity.MINOR)] * found, [Unseen("b")] * unseen)
+    assert (report.exit_status, report.verdict) == (status, verdict)
 
 
 def test_refusals_with_one_cause_are_reported_once():
-    refused = Unseen("x does not let us in")
-    sight = seen(server=replace(IN_CLUSTER, ping=refused, config=refused, info=refused))
-    found = run.judge(SPEC, sight)
-    assert found.unseen == (refused,)
-    assert found.exit_status == 3
+    unavailable = Unseen("x does not let us in")
+    sight = seen(server=replace(IN_CLUSTER, ping=unavailable, config=unavailable, info=unavailable))
+    report = run.judge(SPEC, sight)
+    assert report.unseen == (unavailable,)
+    assert report.exit_status == 3
 
 
 def test_maxclients_error_is_a_critical_finding():
-    words = Unseen("ERR max number of clients reached")
-    told = only(seen(server=replace(IN_CLUSTER, ping=words, config=words, info=words)))
-    assert (told.id, told.severity) == ("clients", Severity.CRITICAL)
+    unavailable = Unseen("ERR max number of clients reached")
+    finding = only(
+        seen(server=replace(IN_CLUSTER, ping=unavailable, config=unavailable, info=unavailable))
+    )
+    assert (finding.id, finding.severity) == ("clients", Severity.CRITICAL)
 
 
 @pytest.mark.parametrize(
@@ -85,17 +87,17 @@ def test_maxclients_error_is_a_critical_finding():
 )
 def test_reports_volume_with_under_20_percent_free(free, told):
     inside = ContainerFacts(Filesystem(int(free * GIB), 10 * GIB), frozenset())
-    found = run.judge(SPEC, seen(inside=inside)).found
-    assert [one.severity for one in found] == ([told] if told else [])
+    findings = run.judge(SPEC, seen(inside=inside)).found
+    assert [finding.severity for finding in findings] == ([told] if told else [])
 
 
 def test_changed_password_shows_key_time_and_fix():
     inside = ContainerFacts(Filesystem(GIB, GIB), frozenset({"sturdis-password", "password"}))
-    told = only(seen(inside=inside))
-    assert told.id == "password.changed"
-    assert "password, sturdis-password" in told.seen
-    assert "2026-11-25T10:00:00Z" in told.seen
-    assert "sturdis apply" in told.do
+    finding = only(seen(inside=inside))
+    assert finding.id == "password.changed"
+    assert "password, sturdis-password" in finding.seen
+    assert "2026-11-25T10:00:00Z" in finding.seen
+    assert "sturdis apply" in finding.do
 
 
 @pytest.mark.parametrize(
@@ -116,8 +118,8 @@ def test_server_reported_errors_become_findings(fields, name):
 
 
 def test_failed_ping_ranks_above_minor_findings():
-    asked = replace(IN_CLUSTER, ping=Pinged("MISCONF Errors", 1.0))
-    other = replace(asked, config=CONFIG | {"timeout": "5"})
+    facts = replace(IN_CLUSTER, ping=Pinged("MISCONF Errors", 1.0))
+    other = replace(facts, config=CONFIG | {"timeout": "5"})
     assert ids(seen(server=other)) == ["ping", "configuration"]
 
 
@@ -127,9 +129,9 @@ def test_oom_kill_is_reported_for_an_hour():
         killed = container(lastState=last, restartCount=1)
         return with_scene(pod=running(killed, container("redis-exporter")))
 
-    told = only(sight("2026-11-25T11:30:00Z"))
-    assert told.id == "memory.killed"
-    assert "memory limit is 1Gi, and maxmemory is 614.4 MiB" in told.seen
+    finding = only(sight("2026-11-25T11:30:00Z"))
+    assert finding.id == "memory.killed"
+    assert "memory limit is 1Gi, and maxmemory is 614.4 MiB" in finding.seen
     assert ids(sight("2026-11-25T10:30:00Z")) == []
 
 
@@ -145,8 +147,8 @@ def killing(kind: str, moment: str = "2026-11-25T11:59:00Z", count: int = 2) -> 
 
 
 def test_kills_by_a_liveness_probe_are_counted():
-    told = only(with_scene(events=[killing("liveness")]))
-    assert (told.id, told.seen[:14]) == ("probe.liveness", "killed 2 times")
+    finding = only(with_scene(events=[killing("liveness")]))
+    assert (finding.id, finding.seen[:14]) == ("probe.liveness", "killed 2 times")
     assert ids(with_scene(events=[killing("liveness", "2026-11-25T10:00:00Z")])) == []
 
 
@@ -154,50 +156,50 @@ def test_a_killed_sidecar_is_not_blamed_on_the_server():
     about = {"uid": "uid-of-pod", "fieldPath": "spec.containers{redis-exporter}"}
     message = "Container redis-exporter failed liveness probe, will be restarted"
     event = killing("liveness") | {"involvedObject": about, "message": message}
-    told = only(with_scene(events=[event]))
-    assert (told.id, told.severity) == ("probe.liveness", Severity.MINOR)
-    assert "-c redis-exporter --previous" in told.do
+    finding = only(with_scene(events=[event]))
+    assert (finding.id, finding.severity) == ("probe.liveness", Severity.MINOR)
+    assert "-c redis-exporter --previous" in finding.do
 
 
 def test_startup_probe_kills_explain_an_apparent_crash():
     last = {"terminated": {"reason": "Error", "exitCode": 137, "finishedAt": "x"}}
     dying = container(ready=False, started=False, lastState=last, restartCount=2)
-    found = with_scene(pod=running(dying), events=[killing("startup")])
-    assert ids(found) == ["probe.startup"]
+    facts = with_scene(pod=running(dying), events=[killing("startup")])
+    assert ids(facts) == ["probe.startup"]
 
 
 def test_exporter_crash_is_minor_and_server_crash_critical():
     last = {"terminated": {"reason": "Error", "exitCode": 1, "finishedAt": "x"}}
     for name, severity in (("redis", Severity.CRITICAL), ("redis-exporter", Severity.MINOR)):
-        told = only(with_scene(pod=running(container(name, ready=False, lastState=last))))
-        assert (told.id, told.severity) == ("pod.crash", severity)
+        finding = only(with_scene(pod=running(container(name, ready=False, lastState=last))))
+        assert (finding.id, finding.severity) == ("pod.crash", severity)
 
 
 def test_a_pod_that_starts_says_what_it_waits_for():
     ending = running()
     ending["metadata"]["deletionTimestamp"] = "2026-11-25T11:59:59Z"
-    told = only(with_scene(pod=ending))
-    assert (told.id, "the previous pod is terminating" in told.what) == ("pod.waiting", True)
+    finding = only(with_scene(pod=ending))
+    assert (finding.id, "the previous pod is terminating" in finding.what) == ("pod.waiting", True)
 
 
 def test_reports_scaled_down_and_missing_statefulsets():
     none = scene().stateful_set
     assert none is not None
-    for containers, wanted in ((["redis"], "1"), (["redis", "sentinel"], "3")):
+    for containers, replicas in ((["redis"], "1"), (["redis", "sentinel"], "3")):
         template = {"spec": {"containers": [{"name": name} for name in containers]}}
         idle = none | {"spec": {"replicas": 0, "template": template}}
         facts = seen(state=scene(pod=None, stateful_set=idle), node=None)
-        found = only(replace(facts, server=Unseen("x")))
-        assert found.id == "set.scaled_down"
-        assert found.do.endswith(f"--replicas {wanted}")
+        finding = only(replace(facts, server=Unseen("x")))
+        assert finding.id == "set.scaled_down"
+        assert finding.do.endswith(f"--replicas {replicas}")
     assert ids(with_scene(stateful_set=None)) == ["set.missing"]
     hidden = replace(with_scene(stateful_set=None), is_set_seen=False)
     assert ids(hidden) == [], "one that may not be seen may be there"
 
 
 def test_unreadable_node_does_not_block_other_checks():
-    found = run.judge(SPEC, seen(node=Unseen("may not get node/node1")))
-    assert (found.exit_status, [one.reason for one in found.unseen]) == (
+    report = run.judge(SPEC, seen(node=Unseen("may not get node/node1")))
+    assert (report.exit_status, [gap.reason for gap in report.unseen]) == (
         3,
         ["may not get node/node1"],
     )

@@ -30,7 +30,7 @@ def test_flush_is_reported_while_nobody_is_connected(server):
     asyncio.run(add(url_of(server), 3))
     server.call("FLUSHDB")
     finding = told(examined(server), "keys.flushed")
-    assert finding.is_wrong_now
+    assert finding.is_active_problem
     assert finding.do.startswith(RESTORE_FIRST)
 
 
@@ -52,8 +52,8 @@ def test_advice_on_abandoned_queues_deletes_only_the_named_one(server, tmp_path)
 def test_missing_user_is_not_called_a_wrong_password(server):
     address = Address(LOOPBACK, server.port, username="shop", password="secret")
     for _attempt in range(3):
-        with pytest.raises(AccessError), Link(address) as link:
-            link.call("PING")
+        with pytest.raises(AccessError), Link(address) as conn:
+            conn.call("PING")
     finding = told(examined(server), "clients.denied")
     assert "the user does not exist" in finding.what
     assert "password" not in finding.do
@@ -74,8 +74,8 @@ def test_python_worker_counts_once(server):
         try:
             await started.wait()
             activity = await asyncio.to_thread(watch_server, address, seconds=0.1)
-            with Link(address) as link:
-                return len(activity.workers_of(Queue("bull", "mails"))), len(queues.workers(link))
+            with Link(address) as conn:
+                return len(activity.get_workers(Queue("bull", "mails"))), len(queues.workers(conn))
         finally:
             finish.set()
             await worker.close()

@@ -102,13 +102,15 @@ def test_failures_are_history_once_newer_jobs_succeed(completed, is_present):
         Event(9, kind, str(job)) for job in range(completed) for kind in ("active", "completed")
     ]
     finding = only(sight(queues=queue(CALM, history=History(failures + runs)), clients=[WORKER]))
-    assert (finding.id, finding.is_wrong_now) == ("jobs.failing", is_present)
+    assert (finding.id, finding.is_active_problem) == ("jobs.failing", is_present)
 
 
 @pytest.mark.parametrize(("ages", "is_present"), [([9], True), ([300], False), ([150, 450], True)])
 def test_slow_command_is_history_unless_recent_or_recurring(ages, is_present):
     load = Load(2, {}, {}, [SlowCommand(age, 2, "keys", "*", "host") for age in ages])
-    assert only(sight(queues=queue(CALM), clients=[WORKER], load=load)).is_wrong_now == is_present
+    assert (
+        only(sight(queues=queue(CALM), clients=[WORKER], load=load)).is_active_problem == is_present
+    )
 
 
 def test_evictions_under_an_earlier_policy_rank_below_a_pause():
@@ -131,7 +133,7 @@ def refused_login(age):
 
 @pytest.mark.parametrize(("age", "is_present"), [(5, True), (50, False)])
 def test_refused_logins_are_history_once_they_stop(age, is_present):
-    assert only(sight(clients=[WORKER], denials=refused_login(age))).is_wrong_now == is_present
+    assert only(sight(clients=[WORKER], denials=refused_login(age))).is_active_problem == is_present
 
 
 def test_missing_workers_are_explained_by_refused_logins():

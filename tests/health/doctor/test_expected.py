@@ -21,15 +21,17 @@ from tests.support.watching import waiting
 
 @pytest.mark.pure
 def test_later_statements_win_and_names_may_have_colons():
-    stated = [
+    rules = [
         "*:maxWait=1h",
         "shop:mails:maxWait=5m",
         "mails:runsEvery.mail:send=1d",
         "x:workers=none",
     ]
-    expected = expectations.parse(stated)
-    assert expected.of(Queue("shop", "mails")) == Expectation(300, runs_every={"mail:send": 86_400})
-    assert expected.of(Queue("bull", "other")) == Expectation(3600)
+    expected = expectations.parse(rules)
+    assert expected.for_queue(Queue("shop", "mails")) == Expectation(
+        300, runs_every={"mail:send": 86_400}
+    )
+    assert expected.for_queue(Queue("bull", "other")) == Expectation(3600)
 
 
 @pytest.mark.pure
@@ -45,16 +47,16 @@ def test_later_statements_win_and_names_may_have_colons():
     ],
 )
 def test_rejects_a_malformed_statement(text):
-    with pytest.raises(UsageError) as refusal:
+    with pytest.raises(UsageError) as exc_info:
         expectations.parse([text])
-    assert "s3cret" not in refusal.value.why
+    assert "s3cret" not in exc_info.value.why
 
 
 def finished(queue, age, *jobs):
     """Return commands that record (name, outcome) jobs as finished `age` seconds ago."""
-    commands, at = waiting(queue, 0)[:1], clock.now_ms() - 1000 * age
+    commands, timestamp = waiting(queue, 0)[:1], clock.now_ms() - 1000 * age
     for job, (name, end) in enumerate(jobs, 1):
-        key, entry = f"bull:{queue}:events", f"{at}-*"
+        key, entry = f"bull:{queue}:events", f"{timestamp}-*"
         commands.append(("XADD", key, entry, "event", "added", "jobId", job, "name", name))
         commands.append(("XADD", key, entry, "event", end, "jobId", job))
     return commands
@@ -87,7 +89,9 @@ AMISS = {
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_doctor_reports_only_what_is_not_expected(url):
-    findings = {one.queue: one for one in run.doctor(url, expect=STATED).found if one.queue}
+    findings = {
+        finding.queue: finding for finding in run.doctor(url, expect=STATED).found if finding.queue
+    }
     assert {queue: finding.id for queue, finding in findings.items()} == AMISS
     assert "--expect unstated:workers=none" in findings["unstated"].do
     assert "--expect" not in findings["overslept"].do
@@ -95,11 +99,11 @@ def test_doctor_reports_only_what_is_not_expected(url):
 
 @pytest.mark.tier("embedded")
 def test_watch_obeys_expectations_and_warns_of_misspellings(url, tmp_path):
-    warnings, stated = [], (*STATED, "deda:workers=none", "dead:maxwait=1h")
-    settings = Settings(state=tmp_path, ignore=tuple(OF_THE_MACHINE), expect=stated)
+    warnings, rules = [], (*STATED, "deda:workers=none", "dead:maxwait=1h")
+    settings = Settings(state=tmp_path, ignore=tuple(OF_THE_MACHINE), expect=rules)
     with Watcher(TargetRequest(url), None, settings, warnings.append) as watcher:
-        told = [notice.finding for _round in range(2) for notice in watcher.round().told]
-    assert {finding.queue: finding.id for finding in told if finding.queue} == AMISS
+        findings = [notice.finding for _round in range(2) for notice in watcher.run_check().told]
+    assert {finding.queue: finding.id for finding in findings if finding.queue} == AMISS
     assert [warning.rpartition(". ")[2] for warning in warnings] == [
         'Did you mean "maxWait"?',
         'Did you mean "dead"?',

@@ -38,30 +38,30 @@ def test_damage_needs_a_rewrite_if_running_and_repair_if_stopped():
     assert (live.id, live.severity) == ("aof.damaged", Severity.SERIOUS)
     assert live.do.startswith("rewrite the append-only file from memory now, before any restart")
     assert advised_commands(live.do)[0] == "sturdis cli bgrewriteaof"
-    told = run.judge_files("/my data", DataFiles("/my data", is_live=False, problems=[CORRUPT]))
-    assert told.found[0].severity is Severity.CRITICAL
-    assert advised_commands(told.found[0].do) == ["sturdis repair '/my data' --dry-run"]
-    assert told.exit_status == 1
+    report = run.judge_files("/my data", DataFiles("/my data", is_live=False, problems=[CORRUPT]))
+    assert report.found[0].severity is Severity.CRITICAL
+    assert advised_commands(report.found[0].do) == ["sturdis repair '/my data' --dry-run"]
+    assert report.exit_status == 1
 
 
 def test_harmless_oddities_are_minor_and_unread_files_are_noted():
     files = DataFiles(
         "/d", is_live=False, torn="9 bytes", unread=7, stale=["/d/temp-x"], stale_bytes=1
     )
-    told = run.judge_files("/d", files)
-    assert [(one.id, one.severity) for one in told.found] == [
+    report = run.judge_files("/d", files)
+    assert [(finding.id, finding.severity) for finding in report.found] == [
         ("aof.torn", Severity.MINOR), ("aof.stale", Severity.MINOR),
     ]  # fmt: skip
-    assert told.unseen[0].reason.startswith("the time limit was reached with 7 bytes of /d")
+    assert report.unseen[0].reason.startswith("the time limit was reached with 7 bytes of /d")
     assert run.judge_files("/d", ELSEWHERE).exit_status == 3
     assert run.judge_files("/d", DataFiles("/d", is_live=False)).exit_status == 0
 
 
 @given(st.sampled_from(Tail), st.booleans(), st.booleans())
 def test_running_server_may_have_a_partial_last_write(tail, live, last):
-    judged = data.is_damage(Scan(9, 5, tail, 9), is_live=live, is_last=last)
+    is_damage = data.is_damage(Scan(9, 5, tail, 9), is_live=live, is_last=last)
     torn = tail in {Tail.TORN_COMMAND, Tail.OPEN_TRANSACTION}
-    assert judged == (tail is not Tail.NONE and not (live and last and torn))
+    assert is_damage == (tail is not Tail.NONE and not (live and last and torn))
 
 
 def test_heal_applies_only_to_aof_write_errors():
@@ -72,9 +72,9 @@ def test_heal_applies_only_to_aof_write_errors():
         RefusedWrites("x", WriteState.OTHER, "OOM"),
         RefusedWrites("x", WriteState.MISCONF, "MISCONF", is_on=False),
     ):
-        with pytest.raises(TargetError) as refused:
+        with pytest.raises(TargetError) as exc_info:
             heal.heal_plan(other, PLAIN)
-        assert refused.value.code == "target.not_healed"
+        assert exc_info.value.code == "target.not_healed"
 
 
 @pytest.mark.parametrize(
@@ -95,13 +95,13 @@ def test_writes_are_held_back_for_a_bounded_time(rewrite):
 
 
 def test_the_releases_that_need_more_than_a_rewrite_are_known():
-    told = [
+    versions = [
         ("redis", (7, 0, 15)),
         ("redis", (8, 0, 2)),
         ("valkey", (8, 1, 8)),
         ("valkey", (9, 1, 2)),
     ]
-    assert [heal.is_stubborn(*one) for one in told] == [True, False, False, False]
+    assert [heal.is_stubborn(*version) for version in versions] == [True, False, False, False]
 
 
 SHORT = "9:M 01 Jan 2026 00:00:00.000 # Short write while writing to the AOF file: (nwritten=4, exp"
@@ -138,8 +138,8 @@ READ = DataFiles("/d", is_live=True)
 def cut(info: dict[str, str], files: DataFiles | NotVisible, log: str) -> list[Diagnosis]:
     facts = replace(FACTS, info=healthy.INFO | info)
     seen = RunningServer("x", facts, NOT_SAMPLED, files, log)
-    found = run.judge_server(Spec(), seen).found
-    return [one for one in found if one.id == "aof.cut_short"]
+    findings = run.judge_server(Spec(), seen).found
+    return [finding for finding in findings if finding.id == "aof.cut_short"]
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ def test_advises_rewrite_before_restart_after_a_full_disk(files):
 
 def test_pod_log_also_counts_as_evidence():
     pod = replace(sights.HEALTHY, log=f"{SHORT}\n{SOLVED}")
-    assert "aof.cut_short" in {one.id for one in run.judge(Spec(), pod).found}
+    assert "aof.cut_short" in {finding.id for finding in run.judge(Spec(), pod).found}
 
 
 def test_rewrites_possibly_zeroed_aof_although_writes_succeed():
@@ -185,7 +185,7 @@ def test_rewrites_possibly_zeroed_aof_although_writes_succeed():
 
 def test_advises_rewrite_before_restart_after_a_failed_write():
     facts = replace(FACTS, info=healthy.INFO | {"aof_last_write_status": "err"})
-    (told,) = run.judge_server(Spec(), RunningServer("x", facts, NOT_SAMPLED, ELSEWHERE)).found
-    assert told.id == "persistence.write"
-    assert told.do.startswith("do not restart")
-    assert told.do.endswith("even if writes work again:\n  sturdis doctor --heal")
+    (finding,) = run.judge_server(Spec(), RunningServer("x", facts, NOT_SAMPLED, ELSEWHERE)).found
+    assert finding.id == "persistence.write"
+    assert finding.do.startswith("do not restart")
+    assert finding.do.endswith("even if writes work again:\n  sturdis doctor --heal")

@@ -35,7 +35,7 @@ def test_command_is_never_wrapped(value, before, end):
 
 
 def test_commands_that_need_each_other_stay_on_one_line():
-    copied = OldSnapshot("/var/lib/redis/dump.rdb", "/var/lib/redis/dump.rdb.copy").keep
+    copied = OldSnapshot("/var/lib/redis/dump.rdb", "/var/lib/redis/dump.rdb.copy").backup_command
     moved = (
         "mv /data/appendonlydir /data.copy && mkdir /data/appendonlydir && echo 'file x' > /data/y"
     )

@@ -28,8 +28,8 @@ def test_cleans_completed_jobs_of_all_queues_when_needed(tmp_path):
         (plan,) = json.loads(planned.stdout)["plans"]
         assert (planned.returncode, "completed jobs of bull:mails" in plan) == (0, True)
         assert server.call("ZCARD", "bull:reports:completed") == JOBS
-        done = sturdis("doctor", address, "--free-memory", "--yes", "--json")
-        assert done.returncode == 1, done.stderr  # it is still full
-        assert json.loads(done.stdout)["jobs"] == 2 * JOBS
+        result = sturdis("doctor", address, "--free-memory", "--yes", "--json")
+        assert result.returncode == 1, result.stderr  # it is still full
+        assert json.loads(result.stdout)["jobs"] == 2 * JOBS
         assert server.call("ZCARD", "bull:reports:completed") == 0
         assert server.call("STRLEN", "filling") == 5_000_000

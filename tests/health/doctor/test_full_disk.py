@@ -32,30 +32,30 @@ PAGE = 4096
 def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
     with (
         faulty(tmp_path, fault_options.DiskFull(), server) as fault,
-        Link(fault.rig.address) as link,
+        Link(fault.rig.address) as conn,
     ):
         rig, url = fault.rig, str(fault.rig.address)
-        link.call("SET", "a", "b")  # the rest of its page has room
+        conn.call("SET", "a", "b")  # the rest of its page has room
         filler = rig.data / "filler"
         with contextlib.suppress(OSError), filler.open("wb", buffering=0) as file:
             while True:
                 file.write(bytes(PAGE))
-        assert link.call("EVAL", LARGE, 0, "x" * 20_000) == 1
-        wait_until(fault.refuses_writes, "writes to be refused")
+        assert conn.call("EVAL", LARGE, 0, "x" * 20_000) == 1
+        wait_until(fault.is_rejecting_writes, "writes to be refused")
 
-        with pytest.raises(TargetError, match="still cannot write") as full:
+        with pytest.raises(TargetError, match="still cannot write") as exc_info:
             run.heal(url, agree=lambda _plan: pytest.fail("it is not asked"))
-        assert "Nothing was changed" in full.value.why
+        assert "Nothing was changed" in exc_info.value.why
         assert rig.info()["aof_rewrites"] == "1"
 
         filler.unlink()
-        wait_until(lambda: not fault.refuses_writes(), "writes to come back")
-        assert link.call("EVAL", LARGE, 0, "y") == 2
+        wait_until(lambda: not fault.is_rejecting_writes(), "writes to come back")
+        assert conn.call("EVAL", LARGE, 0, "y") == 2
         assert doctor_server.is_likely(rig.info())
         assert doctor_server.read_log(data_folder.end(rig.data)).line
         damaged = run.doctor(url).found[0]
         assert damaged.id == "aof.damaged"
-        assert f"{rig.increment()} is damaged after byte" in damaged.seen
+        assert f"{rig.find_last_incremental_aof()} is damaged after byte" in damaged.seen
         assert "now, before any restart" in damaged.do
         assert advised_commands(damaged.do)[0].endswith(" bgrewriteaof")
 
@@ -64,7 +64,7 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
         assert doctor_server.read_log(data_folder.end(rig.data)) == LoggedWriteFailures(
             is_repaired=True
         )
-        aof = {one.id for one in run.doctor(url).found if one.id.startswith("aof.")}
+        aof = {finding.id for finding in run.doctor(url).found if finding.id.startswith("aof.")}
         assert not aof & {"aof.damaged", "persistence.write", "aof.cut_short"}
         rig.kill(1)
         fault.down = True

@@ -47,13 +47,15 @@ class Sick:
         reply = self.server.call("DEL", "nothing")
         return isinstance(reply, ErrorReply) and reply.text.startswith("MISCONF")
 
-    def fall_ill(self, failures: int) -> None:
+    def fail_fsyncs(self, failures: int) -> None:
         """Have the fsync of one write fail; nothing is written afterwards that would ask again."""
         self.server.call("CONFIG", "SET", "appendfsync", "always")  # leaves no fsync for later
         self.server.call("SET", "kept", "value")
         self.server.call("CONFIG", "SET", "appendfsync", "everysec")
-        wait_until(lambda: not self.disk.under_way(), "the fsync of what was written before")
-        self.disk.fail(failures)
+        wait_until(
+            lambda: not self.disk.is_fsync_in_progress(), "the fsync of what was written before"
+        )
+        self.disk.fail_next_fsyncs(failures)
         assert self.server.call("SET", "acknowledged", "value") == b"OK"
         wait_until(self.misconf, "MISCONF")
 
@@ -68,41 +70,43 @@ def on_a_disk_that_fails(folder: Path, server: str) -> Iterator[Sick]:
     preloaded = ("env", *(f"{name}={value}" for name, value in disk.environ().items()))
     with (
         contextlib.closing(disk),
-        start_server(data, "--appendonly", "yes", server=server, before=preloaded) as one,
+        start_server(data, "--appendonly", "yes", server=server, before=preloaded) as instance,
     ):
-        yield Sick(one, disk)
+        yield Sick(instance, disk)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_failed_fsync_heals_in_ten_seconds_without_loss(tmp_path, server):
-    with on_a_disk_that_fails(tmp_path, server) as sick:
-        sick.fall_ill(failures=1)
-        assert sick.misconf(), "it stays so by itself"
-        healed = run.heal(url_of(sick.server), agree=agreed)
+    with on_a_disk_that_fails(tmp_path, server) as faulty:
+        faulty.fail_fsyncs(failures=1)
+        assert faulty.misconf(), "it stays so by itself"
+        healed = run.heal(url_of(faulty.server), agree=agreed)
         assert healed.steps
         assert healed.seconds <= LONGEST_SECONDS
-        assert sick.server.call("SET", "later", "value") == b"OK"
-        assert sick.server.info("persistence")["aof_enabled"] == "1"
+        assert faulty.server.call("SET", "later", "value") == b"OK"
+        assert faulty.server.info("persistence")["aof_enabled"] == "1"
         # While an fsync is under way, a server holds back what it writes next.
-        wait_until(lambda: sick.server.info("persistence")["aof_buffer_length"] == "0", "the file")
-        sick.server.kill()
-    with start_server(tmp_path / "data", "--appendonly", "yes", server=server) as again:
+        wait_until(
+            lambda: faulty.server.info("persistence")["aof_buffer_length"] == "0", "the file"
+        )
+        faulty.server.kill()
+    with start_server(tmp_path / "data", "--appendonly", "yes", server=server) as restarted:
         for key in ("kept", "acknowledged", "later"):
-            assert again.call("GET", key) == b"value"
+            assert restarted.call("GET", key) == b"value"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_failing_disk_is_reported_and_aof_stays_on(tmp_path, server):
-    with on_a_disk_that_fails(tmp_path, server) as sick:
-        sick.fall_ill(failures=MANY)
-        with pytest.raises(TargetError, match="still cannot write") as told:
-            run.heal(url_of(sick.server), agree=agreed)
-        assert told.value.code == "target.not_healed"
-        assert sick.misconf()
-        assert sick.server.info("persistence")["aof_enabled"] == "1"
-        assert sick.server.call("GET", "acknowledged") == b"value"
+    with on_a_disk_that_fails(tmp_path, server) as faulty:
+        faulty.fail_fsyncs(failures=MANY)
+        with pytest.raises(TargetError, match="still cannot write") as exc_info:
+            run.heal(url_of(faulty.server), agree=agreed)
+        assert exc_info.value.code == "target.not_healed"
+        assert faulty.misconf()
+        assert faulty.server.info("persistence")["aof_enabled"] == "1"
+        assert faulty.server.call("GET", "acknowledged") == b"value"
 
 
 def test_changes_nothing_unless_requested(tmp_path):
@@ -120,42 +124,44 @@ def test_changes_nothing_unless_requested(tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("redis-8.0")
 def test_plan_requires_confirmation(tmp_path):
-    with on_a_disk_that_fails(tmp_path, REDIS_8.server) as sick:
-        sick.fall_ill(failures=1)
-        url = url_of(sick.server)
-        told = json.loads(sturdis("doctor", "--json", url).stdout)
-        (write,) = (one for one in told["findings"] if one["id"] == "persistence.write")
+    with on_a_disk_that_fails(tmp_path, REDIS_8.server) as faulty:
+        faulty.fail_fsyncs(failures=1)
+        url = url_of(faulty.server)
+        report = json.loads(sturdis("doctor", "--json", url).stdout)
+        (write,) = (
+            finding for finding in report["findings"] if finding["id"] == "persistence.write"
+        )
         assert write["do"].endswith(f"sturdis doctor {url} --heal")
-        answer = sturdis("doctor", "--heal", url)
-        assert (answer.returncode, code_in(answer.stderr)) == (2, "usage.not_agreed")
-        assert "BGREWRITEAOF" in answer.stderr
-        assert answer.stderr.endswith(f":\n    sturdis doctor {url} --heal --yes\n")
-        assert sick.misconf()
+        result = sturdis("doctor", "--heal", url)
+        assert (result.returncode, code_in(result.stderr)) == (2, "usage.not_agreed")
+        assert "BGREWRITEAOF" in result.stderr
+        assert result.stderr.endswith(f":\n    sturdis doctor {url} --heal --yes\n")
+        assert faulty.misconf()
         healed = sturdis("doctor", "--heal", "--yes", url)
         assert (healed.returncode, healed.stdout[:8]) == (0, "Repaired"), healed.stderr
 
 
-def code_in(told: str) -> str:
+def code_in(stderr: str) -> str:
     """Give the code of the error behind a plan that was shown."""
-    (line,) = (one for one in told.splitlines() if one.startswith("error["))
+    (line,) = (candidate for candidate in stderr.splitlines() if candidate.startswith("error["))
     return line.removeprefix("error[").split("]")[0]
 
 
 def test_reports_aof_that_cannot_be_reenabled(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
-        place = tmp_path / "data/appendonlydir"
-        place.rename(tmp_path / "away")
-        place.touch()
-        sick = HealTarget(Address(LOOPBACK, server.port), "it")
-        why = sick.toggle(0.5)
+        aof_dir = tmp_path / "data/appendonlydir"
+        aof_dir.rename(tmp_path / "away")
+        aof_dir.touch()
+        faulty = HealTarget(Address(LOOPBACK, server.port), "it")
+        why = faulty.toggle_aof(0.5)
         assert why
         error = heal.left_off("it", why, PLAIN)
         assert (error.code, why in error.why) == ("target.not_healed", True)
         assert error.do.splitlines()[1] == "  sturdis cli config set appendonly yes"
         assert server.info("persistence")["aof_enabled"] == "0"
         assert server.call("SET", "a", "b") == b"OK", "writes are no longer held back"
-        place.unlink()
-        assert sick.toggle(10) == ""
+        aof_dir.unlink()
+        assert faulty.toggle_aof(10) == ""
         assert server.info("persistence")["aof_enabled"] == "1"
 
 
@@ -167,12 +173,12 @@ def test_earlier_rewrite_does_not_count_as_healing(tmp_path):
         server.call("BGREWRITEAOF")
         assert server.info("persistence")["aof_rewrite_in_progress"] == "1"
         assert HealTarget(Address(LOOPBACK, server.port), "it").rewrite() == ""
-        told = server.info("persistence")
-        assert (told["aof_rewrites"], told["aof_rewrite_in_progress"]) == ("2", "0")
+        info = server.info("persistence")
+        assert (info["aof_rewrites"], info["aof_rewrite_in_progress"]) == ("2", "0")
 
 
 def test_names_the_permissions_that_healing_needs(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         server.call("ACL", "SETUSER", "default", "-info")
-        answer = sturdis("doctor", "--heal", url_of(server))
-        assert (answer.returncode, error_code(answer)) == (13, "target.not_allowed")
+        result = sturdis("doctor", "--heal", url_of(server))
+        assert (result.returncode, error_code(result)) == (13, "target.not_allowed")

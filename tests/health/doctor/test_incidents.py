@@ -44,29 +44,33 @@ class Scene:
 
 def about(found: Diagnoses, queue: str) -> list[Diagnosis]:
     subject = rf"(?m)^(\d+ [a-z ]+ (shop:)?)?bull:{queue}[: ]"
-    told = (one for one in found.found if re.search(subject, one.seen))
-    return [one for one in told if one.id != "bullmq.formats"]
+    findings = (finding for finding in found.found if re.search(subject, finding.seen))
+    return [finding for finding in findings if finding.id != "bullmq.formats"]
 
 
 def is_diagnosed(found: Diagnoses, queue: str) -> bool:
-    name, words = INCIDENTS[queue]
-    told = about(found, queue)
-    return [one.id for one in told] == [name] and words in told[0].what + told[0].seen + told[0].why
+    name, expected = INCIDENTS[queue]
+    findings = about(found, queue)
+    return [finding.id for finding in findings] == [name] and expected in findings[
+        0
+    ].what + findings[0].seen + findings[0].why
 
 
 def stopped_work(server: Server) -> dict[str, list[str]]:
     """Ask our exporter, and run the script of redis_exporter as its user."""
     address = Address(LOOPBACK, server.port)
     server.call("ACL", "SETUSER", "exporter", "on", ">secret", *redis_conf.EXPORTER.rules)
-    with Link(replace(address, username="exporter", password="secret")) as link:
-        keys = texts(link.call("EVAL", pod_scripts.every_queue_script(), 0))[::2]
-        found = {kind: [key for key in keys if key.startswith(kind)] for kind in ("stuck", "dead")}
-    with Link(address) as link:
+    with Link(replace(address, username="exporter", password="secret")) as conn:
+        keys = texts(conn.call("EVAL", pod_scripts.every_queue_script(), 0))[::2]
+        keys_by_kind = {
+            kind: [key for key in keys if key.startswith(kind)] for kind in ("stuck", "dead")
+        }
+    with Link(address) as conn:
         names, now_ms = [Queue("bull", name) for name in (*INCIDENTS, "healthy")], clock.now_ms()
-        ours = list(queues.examine(link, list(queues.look(link, names, now_ms)), now_ms))
-    return found | {
-        "parents": [one.queue.name for one in ours if one.stuck_parents],
-        "schedulers": [one.queue.name for one in ours if one.dead_schedulers],
+        ours = list(queues.examine(conn, list(queues.look(conn, names, now_ms)), now_ms))
+    return keys_by_kind | {
+        "parents": [snapshot.queue.name for snapshot in ours if snapshot.stuck_parents],
+        "schedulers": [snapshot.queue.name for snapshot in ours if snapshot.dead_schedulers],
     }
 
 
@@ -120,9 +124,9 @@ def test_only_the_misspelled_option_is_pointed_out(scene):
 
 @pytest.mark.slow
 def test_failures_that_are_not_retried_are_notes(scene):
-    told = " ".join(note for note in scene.found.notes if note.startswith("bull:swallowing"))
-    assert "job 3 failed and was not retried" in told
-    assert "1 of the last 2 completed jobs returned a value that looks like an error (2)" in told
+    notes = " ".join(note for note in scene.found.notes if note.startswith("bull:swallowing"))
+    assert "job 3 failed and was not retried" in notes
+    assert "1 of the last 2 completed jobs returned a value that looks like an error (2)" in notes
     assert about(scene.found, "swallowing") == []
 
 
@@ -138,10 +142,12 @@ def test_both_exporters_find_the_stuck_parent_and_the_dead_scheduler(scene):
 @pytest.mark.parametrize("queue", INCIDENTS)
 def test_after_the_advice_each_job_completes_once(scene, queue, tmp_path):
     assert is_diagnosed(scene.found, queue), (about(scene.found, queue), scene.found.notes)
-    (told,) = about(scene.found, queue)
+    (finding,) = about(scene.found, queue)
     if queue not in TYPED_FIRST:
         scene.tell(queue)
-    type_commands(advised_commands(told.do)[0] if told.id in CHOICES else told.do, tmp_path)
+    type_commands(
+        advised_commands(finding.do)[0] if finding.id in CHOICES else finding.do, tmp_path
+    )
     if queue in TYPED_FIRST:
         scene.tell(queue)
     await_each_job_once(scene, queue)

@@ -42,15 +42,15 @@ def test_finds_and_fixes_jobs_of_a_rolled_back_queue(server, tmp_path):
         ("RPOPLPUSH", "bull:mails:wait", "bull:mails:active"),
     ):
         server.call(*command)
-    found = examined(server)
-    assert ids(found) == {
+    report = examined(server)
+    assert ids(report) == {
         "ids.behind", "jobs.orphaned", "jobs.missing", "jobs.twice", "repeat.legacy",
         "bullmq.formats", "jobs.stalled", "queue.paused",
     }  # fmt: skip
-    assert told(found, "ids.behind").severity is Severity.CRITICAL
-    type_commands(advised_commands(told(found, "jobs.orphaned").do)[0], tmp_path)
+    assert told(report, "ids.behind").severity is Severity.CRITICAL
+    type_commands(advised_commands(told(report, "jobs.orphaned").do)[0], tmp_path)
     for _time in range(2):  # as people do who are not sure that it worked
-        type_commands(told(found, "jobs.twice").do, tmp_path)
+        type_commands(told(report, "jobs.twice").do, tmp_path)
     waiting = texts(server.call("LRANGE", "bull:mails:wait", 0, -1))
     held = texts(server.call("LRANGE", "bull:mails:paused", 0, -1))
     assert sorted((*waiting, *held)) == ["1", "2", "4", "5", "7", "8", "9"]
@@ -70,14 +70,14 @@ def test_custom_numeric_id_is_not_a_counter_rollback(server):
 
 def test_custom_ids_do_not_raise_the_counter(server):
     asyncio.run(add(url_of(server), 2))
-    for given in ("20261125205117000", "9" * 5000):
-        server.call("HSET", f"bull:mails:{given}", "data", "{}")
-        server.call("LPUSH", "bull:mails:wait", given)
+    for job_id in ("20261125205117000", "9" * 5000):
+        server.call("HSET", f"bull:mails:{job_id}", "data", "{}")
+        server.call("LPUSH", "bull:mails:wait", job_id)
     for command in (  # as BullMQ Pro keeps the job of a group
         ("HSET", "bull:mails:groups-job", "timestamp", 1, "opts", '{"group":{"id":"a"}}'),
         ("LPUSH", "bull:mails:groups:a", "groups-job"),
         ("ZADD", "bull:mails:groups", 1, "a"),
     ):
         server.call(*command)
-    found = examined(server)
-    assert ids(found) == {"workers.none", "groups.idle"}
+    report = examined(server)
+    assert ids(report) == {"workers.none", "groups.idle"}

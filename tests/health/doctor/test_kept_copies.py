@@ -46,8 +46,8 @@ def server(folder):
 
 
 def write_copy(folder, more=()):
-    with server(folder) as (link, _address):
-        link.call_all([*SHARED, *more])
+    with server(folder) as (conn, _address):
+        conn.call_all([*SHARED, *more])
     (folder / "log").unlink()
     return folder
 
@@ -72,9 +72,9 @@ def test_finds_jobs_and_values_only_in_the_copy(tmp_path):
         ("RPUSH", "list", "c"), ("XADD", "stream", "*", "a", "b"), ("SET", "session", 1, "EX", 999),
         ("SELECT", 1), ("SADD", "set", "a"),
     ]  # fmt: skip
-    found = compared(write_copy(tmp_path / "copy", more), tmp_path)
-    assert {one.id: one.state for one in found.jobs} == {"2": "waiting", "4": "waiting"}
-    assert b" ".join(sorted(found.keys)) == (
+    comparison = compared(write_copy(tmp_path / "copy", more), tmp_path)
+    assert {entry.id: entry.state for entry in comparison.jobs} == {"2": "waiting", "4": "waiting"}
+    assert b" ".join(sorted(comparison.keys)) == (
         b"bull:mails:1 bull:mails:1:logs bull:mails:2 list session set set stream text zset"
     )
 
@@ -87,9 +87,9 @@ def test_partly_read_copy_is_not_redundant(name, why, tmp_path):
     copy = write_copy(tmp_path / "copy")
     with next(copy.glob(name), copy / name).open("ab") as file:
         file.write(b"*3\r\n$3\r\nSET\r\n")
-    found = compared(copy, tmp_path)
-    assert why in found.unknown
-    assert not found.is_redundant
+    comparison = compared(copy, tmp_path)
+    assert why in comparison.unknown
+    assert not comparison.is_redundant
 
 
 def test_the_copy_of_a_pod_is_fetched_and_compared_as_advised():
@@ -108,9 +108,9 @@ def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
     data = tmp_path / "data"
     fetched = write_copy(tmp_path / "fetched")
 
-    def doctor(folder, *words):
-        done = sturdis("doctor", "--copies", str(folder), *words)
-        return done.returncode, done.stdout
+    def doctor(folder, *args):
+        result = sturdis("doctor", "--copies", str(folder), *args)
+        return result.returncode, result.stdout
 
     with deployment(data, "--server", "embedded") as deployed:
         for command in SHARED:
@@ -119,13 +119,13 @@ def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
         more = write_copy(data / "server-3/kept/1", job(2))
         notes = json.loads(sturdis("doctor", "--json").stdout)["notes"]
         (advice,) = (shlex.split(*advised_commands(note)) for note in notes if "--copies" in note)
-        done = sturdis(*advice[1:], "--dry-run", "--yes")
-        status, printed = done.returncode, done.stdout
+        result = sturdis(*advice[1:], "--dry-run", "--yes")
+        status, printed = result.returncode, result.stdout
         assert (status, same.exists()) == (1, True)
         assert "has 1 job that the master does not have" in " ".join(printed.split())
         assert ["bull:mails", "2", "waiting"] in map(str.split, printed.splitlines())
         assert "This copy will not be deleted" in printed
         assert (doctor(fetched, "--yes")[0], fetched.exists()) == (0, True)
         status, printed = doctor(data, "--yes", "--json")
-    assert [one["removed"] for one in json.loads(printed)["copies"]] == [True, False]
+    assert [entry["removed"] for entry in json.loads(printed)["copies"]] == [True, False]
     assert (status, [*same.parent.iterdir()], more.exists()) == (1, [], True)

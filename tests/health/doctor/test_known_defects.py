@@ -24,7 +24,7 @@ VERSIONS = st.tuples(st.integers(6, 11), st.integers(0, 4), st.integers(0, 20))
     ],
 )
 def test_defect_table_matches_measured_releases(product, version, references):
-    assert {one.reference for one in servers.of(product, version)} == references
+    assert {defect.reference for defect in servers.of(product, version)} == references
 
 
 @pytest.mark.parametrize(
@@ -62,11 +62,11 @@ def test_no_default_image_has_a_known_vulnerability(image):
 
 @given(product=st.sampled_from(["redis", "valkey"]), version=VERSIONS)
 def test_defect_applies_from_first_release_until_fixed(product, version):
-    found = servers.of(product, version)
-    for one in servers.DEFECTS:
-        before = version < one.first or one.product != product
-        after = one.fixed is not None and version >= one.fixed
-        assert (one in found) == (not before and not after)
+    defects = servers.of(product, version)
+    for defect in servers.DEFECTS:
+        before = version < defect.first or defect.product != product
+        after = defect.fixed is not None and version >= defect.fixed
+        assert (defect in defects) == (not before and not after)
 
 
 @pytest.mark.parametrize(
@@ -85,15 +85,15 @@ def test_defect_applies_from_first_release_until_fixed(product, version):
     ],
 )
 def test_recognises_bullmq_releases_that_stall_workers(release, reference):
-    found = releases.defects(release)
-    assert [one.reference for one in found] == [reference] * bool(reference)
-    assert not any(releases.defects(one.better) for one in found)
+    defects = releases.defects(release)
+    assert [defect.reference for defect in defects] == [reference] * bool(reference)
+    assert not any(releases.defects(defect.better) for defect in defects)
     if reference == "bullmq#4378":
         assert releases.defects(release, by_sentinels=False) == ()
 
 
 def test_every_row_has_advice_and_a_source():
-    for one in servers.DEFECTS:
-        assert one.what
-        assert one.do
-        assert "#" in one.reference
+    for defect in servers.DEFECTS:
+        assert defect.what
+        assert defect.do
+        assert "#" in defect.reference

@@ -44,16 +44,16 @@ COUNTS = {"waiting": 3, "active": 1, "completed": 5}
 
 
 def test_healthy_busy_server_has_no_findings():
-    told = run.judge_server(Spec(), sight(queues=queue(CALM), clients=[WORKER]))
-    assert (told.found, told.unseen, told.exit_status) == ((), (), 0)
+    report = run.judge_server(Spec(), sight(queues=queue(CALM), clients=[WORKER]))
+    assert (report.found, report.unseen, report.exit_status) == ((), (), 0)
 
 
 @pytest.mark.parametrize("word", ["OOM", "READONLY", "NOREPLICAS", "MISCONF"])
 def test_error_counts_only_while_increasing(word):
     field = f"errorstat_{word}"
-    told = only(sight(**risen(**{field: "count=20000"})))
-    assert (told.id, told.severity) == ("errors.rising", Severity.CRITICAL)
-    assert "(10,000/s). Clients are retrying without a delay" in told.seen
+    finding = only(sight(**risen(**{field: "count=20000"})))
+    assert (finding.id, finding.severity) == ("errors.rising", Severity.CRITICAL)
+    assert "(10,000/s). Clients are retrying without a delay" in finding.seen
     same = healthy.INFO | {field: "count=20000"}
     assert ids(sight(before=same, after=same)) == []
     slowly = only(sight(**risen(**{field: "count=2"})))
@@ -62,9 +62,9 @@ def test_error_counts_only_while_increasing(word):
 
 
 def test_missing_replicas_get_no_advice_that_risks_writes():
-    told = only(sight(**risen(errorstat_NOREPLICAS="count=2")))
-    assert "config set" not in told.do
-    assert "no other server has become the master" in told.do
+    finding = only(sight(**risen(errorstat_NOREPLICAS="count=2")))
+    assert "config set" not in finding.do
+    assert "no other server has become the master" in finding.do
 
 
 def test_reports_paused_queue_only_with_waiting_jobs():
@@ -83,38 +83,38 @@ def test_reports_paused_queue_only_with_waiting_jobs():
     ],
 )
 def test_a_rate_limit_is_a_note_unless_it_lasts(still, name):
-    seen = sight(queues=queue(IDLE, standstill=still), clients=[WORKER])
-    assert ids(seen) == [name] * bool(name)
-    assert len(notes(seen)) == (not name)
+    facts = sight(queues=queue(IDLE, standstill=still), clients=[WORKER])
+    assert ids(facts) == [name] * bool(name)
+    assert len(notes(facts)) == (not name)
     assert ids(sight(queues=queue(IDLE, standstill=still))) == ["workers.none"]
 
 
 def test_a_limiter_without_expiry_holds_nothing_back():
     """BullMQ only waits for a positive PTTL."""
-    seen = sight(queues=queue(IDLE, standstill=Standstill(limited=math.inf)), clients=[WORKER])
-    assert ids(seen) == ["workers.idle"]
+    facts = sight(queues=queue(IDLE, standstill=Standstill(limited=math.inf)), clients=[WORKER])
+    assert ids(facts) == ["workers.idle"]
 
 
 def test_busy_workers_are_healthy_until_stuck_on_the_same_jobs():
-    seen = sight(queues=queue(CALM, standstill=Standstill(busy=30)), clients=[WORKER])
-    assert ids(seen) == []
-    assert "3 jobs are waiting while the workers are busy with 1 active job" in notes(seen)[0]
+    facts = sight(queues=queue(CALM, standstill=Standstill(busy=30)), clients=[WORKER])
+    assert ids(facts) == []
+    assert "3 jobs are waiting while the workers are busy with 1 active job" in notes(facts)[0]
     computing = replace(CALM, unlocked=frozenset({"6"}))
-    seen = sight(
+    facts = sight(
         queues=queue(computing, standstill=Standstill(busy=50)), clients=[client(NAME, flags="N")]
     )
-    assert (ids(seen), len(notes(seen))) == (["jobs.stalled"], 1)
+    assert (ids(facts), len(notes(facts))) == (["jobs.stalled"], 1)
     long = sight(queues=queue(CALM, standstill=Standstill(busy=3000)), clients=[WORKER])
     assert (only(long).id, notes(long)) == ("workers.busy", ())
 
 
 def test_detects_worker_that_runs_stall_checks_but_does_not_fetch():
     mark, history = Standstill(waited=60, checked=22), History(checked=8)
-    told = only(sight(queues=queue(IDLE, standstill=mark, history=history), clients=[client()]))
-    assert told.id == "workers.idle"
+    finding = only(sight(queues=queue(IDLE, standstill=mark, history=history), clients=[client()]))
+    assert finding.id == "workers.idle"
     defective = replace(IDLE, release="6.3.0")
-    told = only(sight(queues=queue(defective, standstill=mark, history=history)))
-    assert (told.id, "Upgrade BullMQ to 6.3.3" in told.do) == ("workers.idle", True)
+    finding = only(sight(queues=queue(defective, standstill=mark, history=history)))
+    assert (finding.id, "Upgrade BullMQ to 6.3.3" in finding.do) == ("workers.idle", True)
 
 
 @pytest.mark.parametrize(
@@ -126,9 +126,9 @@ def test_killed_workers_marker_is_not_a_sign_of_life(waited, events):
         standstill=Standstill(waited=waited, checked=22),
         history=History(events, checked=8),
     )
-    told = only(sight(queues=killed, clients=[client(command="evalsha", idle=8)]))
-    assert told.id == "workers.none"
-    assert told.why.startswith("Possible causes:\n- the workers have stopped\n")
+    finding = only(sight(queues=killed, clients=[client(command="evalsha", idle=8)]))
+    assert finding.id == "workers.none"
+    assert finding.why.startswith("Possible causes:\n- the workers have stopped\n")
     restarted = sight(queues=killed, clients=[client()], **risen(uptime_in_seconds="3"))
     assert (ids(restarted), len(notes(restarted))) == ([], 1)
 
@@ -144,8 +144,8 @@ def test_reports_unknown_worker_state():
     hidden = found(sight(queues=queue(IDLE), clients=Unseen("CLIENT LIST is refused")))[0]
     assert "connections could not be listed" in hidden.seen
     nameless = client(flags="b", command="brpoplpush")
-    told = found(sight(queues=queue(IDLE), clients=[nameless]))
-    assert "1 unnamed worker is waiting for jobs" in told[0].seen
+    findings = found(sight(queues=queue(IDLE), clients=[nameless]))
+    assert "1 unnamed worker is waiting for jobs" in findings[0].seen
     elsewhere = only(sight(queues=queue(IDLE), clients=[replace(WORKER, db=3)]))
     assert (elsewhere.id, "bull:mails (database 3)" in elsewhere.seen) == ("workers.none", True)
 
@@ -186,21 +186,23 @@ def test_moving_queue_is_healthy(after):
 def test_unserved_jobs_are_reported_with_connected_clients():
     stuck = queue(IDLE)
     assert only(sight(queues=stuck, clients=[client()])).id == "workers.none"
-    told = only(sight(queues=stuck, clients=[WORKER, client()]))
-    assert (told.id, told.severity) == ("workers.idle", Severity.CRITICAL)
-    assert "1 worker connection: 10.0.0.7:4000 blocked in BZPOPMIN for 1s" in told.seen
-    assert "client kill addr 10.0.0.7:4000" in told.do
+    finding = only(sight(queues=stuck, clients=[WORKER, client()]))
+    assert (finding.id, finding.severity) == ("workers.idle", Severity.CRITICAL)
+    assert "1 worker connection: 10.0.0.7:4000 blocked in BZPOPMIN for 1s" in finding.seen
+    assert "client kill addr 10.0.0.7:4000" in finding.do
 
 
 @pytest.mark.slow
 def test_same_problem_in_many_queues_prints_one_entry():
     many = [replace(IDLE, queue=Queue("bull", f"mails-{number}")) for number in range(5_000)]
-    seen = sight(queues=[QueueSamples(one, one) for one in many], clients=[client()] * 5_000)
-    told = run.judge_server(Spec(), seen)
-    assert [(one.id, one.queue) for one in told.found] == [
-        ("workers.none", one.queue.name) for one in many
+    facts = sight(
+        queues=[QueueSamples(sample, sample) for sample in many], clients=[client()] * 5_000
+    )
+    report = run.judge_server(Spec(), facts)
+    assert [(finding.id, finding.queue) for finding in report.found] == [
+        ("workers.none", sample.queue.name) for sample in many
     ]
-    text = diagnoses.text(told, verbose=False)
+    text = diagnoses.text(report, verbose=False)
     assert text.startswith("5,000 of 5,000 queues have a problem")
     assert text.count("[workers.none]") == 1
     assert "The same applies to 4,990 more queues: mails-10, " in text
@@ -209,8 +211,8 @@ def test_same_problem_in_many_queues_prints_one_entry():
 
 def test_same_problem_in_few_queues_prints_a_line_each():
     few = [replace(IDLE, queue=Queue("bull", name)) for name in ("mails", "bills")]
-    seen = sight(queues=[QueueSamples(one, one) for one in few], clients=[])
-    text = diagnoses.text(run.judge_server(Spec(), seen), verbose=False)
+    facts = sight(queues=[QueueSamples(sample, sample) for sample in few], clients=[])
+    text = diagnoses.text(run.judge_server(Spec(), facts), verbose=False)
     assert text.count("[workers.none]") == 1
     assert re.findall(r"(\w+): 3 jobs are waiting", text) == ["mails", "bills"]
 
@@ -221,9 +223,9 @@ def test_queue_with_unread_active_jobs_may_be_healthy():
 
 def test_commands_for_another_database_name_it():
     elsewhere = replace(CALM, queue=Queue("bull", "mails", 2), highest=12)
-    told = only(sight(queues=queue(elsewhere), clients=[client()]))
-    assert told.seen.startswith("bull:mails (database 2): ")
-    assert advised_commands(told.do) == ["sturdis cli --db 2 incrby bull:mails:id 1000003"]
+    finding = only(sight(queues=queue(elsewhere), clients=[client()]))
+    assert finding.seen.startswith("bull:mails (database 2): ")
+    assert advised_commands(finding.do) == ["sturdis cli --db 2 incrby bull:mails:id 1000003"]
 
 
 @pytest.mark.parametrize(
@@ -241,7 +243,7 @@ def test_commands_for_another_database_name_it():
 def test_a_worker_is_known_by_its_name(name, own):
     live = sight(clients=[client(name)]).activity
     assert isinstance(live, ServerActivity)
-    assert bool(live.workers_of(MAILS)) is own
+    assert bool(live.get_workers(MAILS)) is own
 
 
 JOBS = [
@@ -254,8 +256,8 @@ JOBS = [
 
 @pytest.mark.parametrize(("change", "name", "do"), JOBS)
 def test_misplaced_job_is_reported_with_a_fix(change, name, do):
-    told = only(sight(queues=queue(replace(CALM, **change)), clients=[WORKER]))
-    assert (told.id, do in told.do) == (name, True), told
+    finding = only(sight(queues=queue(replace(CALM, **change)), clients=[WORKER]))
+    assert (finding.id, do in finding.do) == (name, True), finding
 
 
 @pytest.mark.parametrize("field", ["missing", "twice", "unlocked"])
@@ -286,8 +288,8 @@ def test_only_a_worker_can_recover_a_stalled_job():
     ],
 )
 def test_a_slow_disk_shows_in_three_ways(live, sign):
-    told = found(sight(**live))
-    assert (told[0].id, sign in told[0].seen) == ("disk.slow", True)
+    findings = found(sight(**live))
+    assert (findings[0].id, sign in findings[0].seen) == ("disk.slow", True)
 
 
 def test_ignores_past_disk_slowness():
@@ -303,27 +305,27 @@ def test_ignores_past_disk_slowness():
 
 
 def test_full_memory_shows_usage_and_what_can_be_deleted():
-    told = full()
-    assert told.id == "memory.used"
-    assert "events of bull:mails (10,000): 54 MiB\n" in told.seen
-    assert "completed of bull:mails (90,000): 40 MiB ± 1 MiB" in told.seen
-    assert told.seen.index("events of") < told.seen.index("waiting of")
-    assert told.do.startswith("delete completed jobs")
-    assert advised_commands(told.do) == [
+    finding = full()
+    assert finding.id == "memory.used"
+    assert "events of bull:mails (10,000): 54 MiB\n" in finding.seen
+    assert "completed of bull:mails (90,000): 40 MiB ± 1 MiB" in finding.seen
+    assert finding.seen.index("events of") < finding.seen.index("waiting of")
+    assert finding.do.startswith("delete completed jobs")
+    assert advised_commands(finding.do) == [
         "sturdis doctor --free-memory",
         "sturdis cli config set maxmemory 768mb",
     ]
-    assert "Do not delete the failed of bull:mails" in told.do
-    assert "children of flows (2)" in told.do
-    assert "waiting" not in told.do
+    assert "Do not delete the failed of bull:mails" in finding.do
+    assert "children of flows (2)" in finding.do
+    assert "waiting" not in finding.do
     assert "queues were searched among" in full(skipped="queues were searched among 5 keys").seen
 
 
 def test_shows_memory_usage_without_maxmemory():
-    seen = sight(memory=HELD)
+    facts = sight(memory=HELD)
     config = healthy.CONFIG | {"maxmemory": "0"}
-    told = found(replace(seen, server=replace(seen.server, config=config)))
-    (unset,) = (one for one in told if one.id == "memory.maxmemory")
+    findings = found(replace(facts, server=replace(facts.server, config=config)))
+    (unset,) = (finding for finding in findings if finding.id == "memory.maxmemory")
     assert "events of bull:mails (10,000): 54 MiB" in unset.seen
     assert advised_commands(unset.do)[0].startswith("sturdis cli config set maxmemory ")
 
@@ -331,8 +333,8 @@ def test_shows_memory_usage_without_maxmemory():
 @pytest.mark.parametrize("workers", [(), (WORKER,)])
 def test_no_advice_to_start_workers_while_memory_is_full(workers):
     info = healthy.INFO | {"used_memory": "640000000"}
-    seen = sight(queues=queue(IDLE), clients=workers, before=info, after=info)
-    (stuck,) = (one for one in found(seen) if one.id.startswith("workers."))
+    facts = sight(queues=queue(IDLE), clients=workers, before=info, after=info)
+    (stuck,) = (finding for finding in found(facts) if finding.id.startswith("workers."))
     assert stuck.do.startswith("free memory first")
 
 
@@ -376,8 +378,8 @@ def test_growing_pool_is_not_churn():
 
 def test_reports_denied_reads_and_judges_the_rest():
     hidden = Unseen("CLIENT LIST is refused: NOPERM")
-    told = run.judge_server(Spec(), sight(clients=hidden, queues=queue(CALM)))
-    assert (told.unseen, told.exit_status) == ((hidden,), 3)
+    report = run.judge_server(Spec(), sight(clients=hidden, queues=queue(CALM)))
+    assert (report.unseen, report.exit_status) == ((hidden,), 3)
     lost = Unseen("LOADING")
-    told = run.judge_server(Spec(), replace(sight(), activity=lost))
-    assert told.unseen == (lost,)
+    report = run.judge_server(Spec(), replace(sight(), activity=lost))
+    assert report.unseen == (lost,)

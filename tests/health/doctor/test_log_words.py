@@ -7,7 +7,7 @@ from sturdis.access.kubernetes import troubles
 pytestmark = pytest.mark.pure
 
 
-@pytest.mark.parametrize("words", [words for words, _meaning in troubles.KNOWN_LINES])
+@pytest.mark.parametrize("words", [pattern for pattern, _meaning in troubles.KNOWN_LINES])
 def test_known_log_lines_get_advice(words):
     sample = _sample(words)
     meaning = troubles.log_meaning(f"1:M * Server initialized\n{sample}\n")

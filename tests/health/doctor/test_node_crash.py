@@ -75,9 +75,9 @@ def test_blames_the_node_after_one_request_and_not_the_api_server(tmp_path, hang
         }
         (tmp_path / "config").write_text(json.dumps(config))
         env = os.environ | {"KUBECONFIG": str(tmp_path / "config")}
-        answer = sturdis("doctor", "--context", "there", "--json", env=env)
-    assert answer.returncode == 1, answer.stderr + answer.stdout
-    (found,) = json.loads(answer.stdout)["findings"]
-    assert found["id"] == "node.unreachable"
-    assert "--node-is-off" not in found["do"]
+        result = sturdis("doctor", "--context", "there", "--json", env=env)
+    assert result.returncode == 1, result.stderr + result.stdout
+    (finding,) = json.loads(result.stdout)["findings"]
+    assert finding["id"] == "node.unreachable"
+    assert "--node-is-off" not in finding["do"]
     assert forwarded == ["log"]

@@ -24,32 +24,32 @@ NAMED = NamedNode("node1", SILENT, (), 12)
 
 
 def refusal(named: NamedNode, sight=LOST) -> ClusterError:
-    with pytest.raises(ClusterError) as caught:
+    with pytest.raises(ClusterError) as exc_info:
         nodes.off(named, sight, 100)
-    assert caught.value.code == "cluster.node"
-    return caught.value
+    assert exc_info.value.code == "cluster.node"
+    return exc_info.value
 
 
 def test_silent_node_shows_pod_time_and_volume():
-    told = only(LOST)
-    assert (told.id, told.severity) == ("node.silent", Severity.CRITICAL)
-    assert told.what == "node node1 has stopped reporting, and pod redis-0 is stuck on it"
-    for words in (
+    finding = only(LOST)
+    assert (finding.id, finding.severity) == ("node.silent", Severity.CRITICAL)
+    assert finding.what == "node node1 has stopped reporting, and pod redis-0 is stuck on it"
+    for phrase in (
         "for 7m (since 2026-11-25T11:53:00Z)", "2026-11-25T11:52:20Z", "still shown as running",
         f"Volume {VOLUME} is attached to node1",
     ):  # fmt: skip
-        assert words in told.seen
-    assert "--node-is-off node1" in told.do
-    assert "power" in told.do, "what to look at before that"
-    assert "is still writing" in told.why
+        assert phrase in finding.seen
+    assert "--node-is-off node1" in finding.do
+    assert "power" in finding.do, "what to look at before that"
+    assert "is still writing" in finding.why
 
 
 def test_evicted_pod_shows_the_time():
     pod = running()
     pod["metadata"]["deletionTimestamp"] = "2026-11-25T11:58:00Z"
-    told = only(seen(node=SILENT, state=scene(pod=pod), attached=[]))
-    assert "Terminating since 2026-11-25T11:58:00Z" in told.seen
-    assert f"No storage driver reports volume {VOLUME} as attached" in told.seen
+    finding = only(seen(node=SILENT, state=scene(pod=pod), attached=[]))
+    assert "Terminating since 2026-11-25T11:58:00Z" in finding.seen
+    assert f"No storage driver reports volume {VOLUME} as attached" in finding.seen
 
 
 def after_the_move(last_job=450, checked=None, clients=(), uptime=300):
@@ -82,9 +82,9 @@ def test_plan_asks_to_restart_clients_unless_proxied():
 
 
 def test_node_with_a_responding_pod_cannot_be_declared_off():
-    told = only(seen(node=SILENT, answers=True))
-    assert told.id == "node.kubelet"
-    assert "--node-is-off" not in told.do
+    finding = only(seen(node=SILENT, answers=True))
+    assert finding.id == "node.kubelet"
+    assert "--node-is-off" not in finding.do
     error = refusal(NAMED, seen(node=SILENT, answers=True))
     assert "still responds" in error.why
 
@@ -119,14 +119,14 @@ def test_rejects_unrelated_node_and_warns_if_it_has_the_volume():
 def test_plan_lists_every_step():
     plan = nodes.off(NAMED, LOST, 240)
     assert (plan.pod_uid, plan.is_declared, plan.warnings) == ("uid-of-pod", False, ())
-    told = str(plan)
-    for words in (
+    plan_text = str(plan)
+    for phrase in (
         "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute to node node1",
         "evicts the node's 12 pods, including pods of other deployments",
         "Delete pod redis-0 without waiting", "240s",
         "Only you can confirm",
     ):  # fmt: skip
-        assert words in told
+        assert phrase in plan_text
 
 
 def test_already_tainted_node_only_has_its_pod_moved():
@@ -154,9 +154,9 @@ def test_removes_taint_from_a_ready_node(found, changes):
 
 def test_keeps_taint_on_an_unready_node():
     away = node(ready="Unknown", taints=(nodes.OUT_OF_SERVICE,))
-    with pytest.raises(ClusterError) as caught:
+    with pytest.raises(ClusterError) as exc_info:
         nodes.returned(NamedNode("node1", away), COMMANDS)
-    assert caught.value.code == "cluster.node"
+    assert exc_info.value.code == "cluster.node"
 
 
 SILENCE, NOT_ASKED = PingFromPod("no reply within 12s", ""), Unseen("no pod was started")
@@ -174,8 +174,8 @@ SILENCE, NOT_ASKED = PingFromPod("no reply within 12s", ""), Unseen("no pod was 
     ],
 )
 def test_silence_counts_only_on_a_known_open_path(policies, ping, expected):
-    found = reachability.conclude(Spec(), policies, ping, direct=False)
-    assert (None if isinstance(found, Unseen) else found) is expected
+    result = reachability.conclude(Spec(), policies, ping, direct=False)
+    assert (None if isinstance(result, Unseen) else result) is expected
 
 
 def test_unprobed_pod_is_not_called_silent():
@@ -186,6 +186,6 @@ def test_unprobed_pod_is_not_called_silent():
 
 
 def test_reports_replica_on_a_silent_node():
-    told = only(seen(stranded=[LOST, LOST]))
-    assert (told.id, told.severity) == ("node.silent", Severity.SERIOUS)
-    assert "--node-is-off node1" in told.do
+    finding = only(seen(stranded=[LOST, LOST]))
+    assert (finding.id, finding.severity) == ("node.silent", Severity.SERIOUS)
+    assert "--node-is-off node1" in finding.do

@@ -46,9 +46,9 @@ def look(
     asked: str | None = None,
 ) -> kubernetes_pod.PodView:  # fmt: skip
     out = SHOWN.format(limit=limit, pages=pages, disk=disk).encode()
-    found = kubernetes_pod.read(ProgramResult(0, out, b""), pod(asked), "redis")
-    assert isinstance(found, kubernetes_pod.PodView)
-    return found
+    view = kubernetes_pod.read(ProgramResult(0, out, b""), pod(asked), "redis")
+    assert isinstance(view, kubernetes_pod.PodView)
+    return view
 
 
 every_shell = pytest.mark.parametrize(
@@ -59,11 +59,11 @@ every_shell = pytest.mark.parametrize(
 @every_shell
 @pytest.mark.tier("pod-tools")
 def test_script_reads_machine_facts_in_every_shell(shell, tmp_path):
-    words = [*SHELLS[shell], "-c", kubernetes_pod.SCRIPT, "sh", "no..host", str(tmp_path)]
-    ran = subprocess.run(words, capture_output=True, check=True)
-    found = kubernetes_pod.read(ProgramResult(0, ran.stdout, ran.stderr), pod(), "redis")
-    assert isinstance(found, kubernetes_pod.PodView)
-    machine = found.machine
+    argv = [*SHELLS[shell], "-c", kubernetes_pod.SCRIPT, "sh", "no..host", str(tmp_path)]
+    result = subprocess.run(argv, capture_output=True, check=True)
+    view = kubernetes_pod.read(ProgramResult(0, result.stdout, result.stderr), pod(), "redis")
+    assert isinstance(view, kubernetes_pod.PodView)
+    machine = view.machine
     assert isinstance(machine.memory_limit, int)
     assert machine.memory_limit <= os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     assert isinstance(machine.available, int)
@@ -72,7 +72,7 @@ def test_script_reads_machine_facts_in_every_shell(shell, tmp_path):
     disk = os.statvfs(tmp_path)
     assert isinstance(machine.disk_free, int)
     assert 0 < machine.disk_free <= disk.f_blocks * disk.f_frsize
-    assert found.asked.reply, "what redis-cli said, or the shell that found none"
+    assert view.asked.reply, "what redis-cli said, or the shell that found none"
 
 
 @pytest.mark.tier("embedded")
@@ -81,13 +81,13 @@ def test_script_reads_machine_facts_in_every_shell(shell, tmp_path):
 @pytest.mark.tier("pod-tools")
 def test_retries_refused_connection(shell, tmp_path):
     port = ports.free_port()
-    words = [*SHELLS[shell], "-xc", kubernetes_pod.ASK, "sh", "127.0.0.1", "", str(port)]
-    with subprocess.Popen(words, stdout=PIPE, stderr=PIPE, text=True) as asking:
-        assert any("Connection refused" in line for line in asking.stderr or ())
-        asking.send_signal(signal.SIGSTOP)  # however long the server takes to start
+    argv = [*SHELLS[shell], "-xc", kubernetes_pod.ASK, "sh", "127.0.0.1", "", str(port)]
+    with subprocess.Popen(argv, stdout=PIPE, stderr=PIPE, text=True) as process:
+        assert any("Connection refused" in line for line in process.stderr or ())
+        process.send_signal(signal.SIGSTOP)  # however long the server takes to start
         with start_server(tmp_path, port=port):
-            asking.send_signal(signal.SIGCONT)
-            assert asking.communicate()[0].endswith("reply PONG\n")
+            process.send_signal(signal.SIGCONT)
+            assert process.communicate()[0].endswith("reply PONG\n")
 
 
 @pytest.mark.parametrize(
@@ -115,8 +115,8 @@ def test_reports_facts_that_the_container_hides():
 
 
 def test_failed_container_read_is_unseen_with_its_error():
-    found = kubernetes_pod.read(ProgramResult(127, b"", b"sh: not found\n"), pod(), "redis")
-    assert found == Unseen("the shell in the container failed: sh: not found")
+    view = kubernetes_pod.read(ProgramResult(127, b"", b"sh: not found\n"), pod(), "redis")
+    assert view == Unseen("the shell in the container failed: sh: not found")
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def backlog(arrivals, fetches, waiting=600, **live):
     """A queue that moves, whose events have these ages."""
     events = [Event(age, "waiting", f"new-{age}") for age in arrivals]
     events += [Event(age, "active", f"old-{age}") for age in fetches]
-    history = History(sorted(events, key=lambda one: -one.age), waiting=[Job("7", added=100)])
+    history = History(sorted(events, key=lambda event: -event.age), waiting=[Job("7", added=100)])
     before = replace(CALM, counts={"waiting": waiting, "active": 1})
     moving = queue(before, replace(before, next_jobs=("8",)), history=history, seconds=2)
     return sight(queues=moving, clients=[BUSY], **live)
@@ -46,35 +46,35 @@ def backlog(arrivals, fetches, waiting=600, **live):
 def test_growing_backlog_estimates_time_until_memory_is_full():
     shares = [MemoryShare("waiting", MAILS, "waiting", 600, 600_000)]
     info = healthy.INFO | {"used_memory": "1000000", "maxmemory": "4600000"}
-    seen = backlog([n / 2 for n in range(201)], range(1, 101), memory=shares, after=info)
-    told = only(seen)
-    assert "arrived at 2/s and were picked up at 1/s" in told.seen
-    assert "will reach maxmemory in 60m" in told.seen
+    facts = backlog([n / 2 for n in range(201)], range(1, 101), memory=shares, after=info)
+    finding = only(facts)
+    assert "arrived at 2/s and were picked up at 1/s" in finding.seen
+    assert "will reach maxmemory in 60m" in finding.seen
 
 
 def test_one_burst_is_a_backlog_that_drains():
-    seen = backlog([100] * 700, range(1, 101))
-    assert ids(seen) == []
-    assert "will clear in about 10m" in notes(seen)[0]
+    facts = backlog([100] * 700, range(1, 101))
+    assert ids(facts) == []
+    assert "will clear in about 10m" in notes(facts)[0]
 
 
 def test_a_few_seconds_of_work_are_no_backlog():
-    seen = backlog([n / 20 for n in range(2000)], [n / 10 for n in range(1000)], waiting=100)
-    assert (ids(seen), notes(seen)) == ([], ())
+    facts = backlog([n / 20 for n in range(2000)], [n / 10 for n in range(1000)], waiting=100)
+    assert (ids(facts), notes(facts)) == ([], ())
 
 
 def test_without_events_the_two_samples_give_the_rates():
     before = replace(CALM, counts={"waiting": 600, "active": 1}, counter=1000)
     after = replace(before, counts={"waiting": 630, "active": 1}, counter=1040, next_jobs=("8",))
-    told = only(sight(queues=queue(before, after, history=History(), seconds=2), clients=[BUSY]))
-    assert "arrived at 20/s and were picked up at 5/s" in told.seen
+    finding = only(sight(queues=queue(before, after, history=History(), seconds=2), clients=[BUSY]))
+    assert "arrived at 20/s and were picked up at 5/s" in finding.seen
 
 
 def test_a_limiter_beside_busy_workers_is_only_a_possible_cause():
     before = replace(CALM, counts={"waiting": 600, "active": 4}, counter=1000, is_limited=True)
     after = replace(before, counts={"waiting": 630, "active": 4}, counter=1040, next_jobs=("8",))
-    told = only(sight(queues=queue(before, after, history=History(), seconds=2), clients=[BUSY]))
-    assert told.why.endswith(
+    finding = only(sight(queues=queue(before, after, history=History(), seconds=2), clients=[BUSY]))
+    assert finding.why.endswith(
         "Possible causes:\n- the queue has reached its rate limit\n- there are too few workers"
     )
 
@@ -137,8 +137,8 @@ def test_workers_are_not_judged_on_a_replica():
 def test_workers_of_a_similar_active_queue_are_not_misdirected():
     staging = replace(IDLE, queue=Queue("staging", "mails"), counts={}, next_jobs=())
     worker = replace(WORKER, name=NAME.replace("bull", "staging"))
-    told = only(sight(queues=(*queue(IDLE), *queue(staging)), clients=[worker]))
-    assert (told.what.endswith("no worker is connected"), "staging:mails" in told.seen) == (
+    finding = only(sight(queues=(*queue(IDLE), *queue(staging)), clients=[worker]))
+    assert (finding.what.endswith("no worker is connected"), "staging:mails" in finding.seen) == (
         True,
         True,
     )
@@ -181,9 +181,9 @@ def test_locks_of_a_possibly_replaced_worker_are_a_note():
     history = History(active=[Job(job, started=70.4, lock=3000) for job in "56"])
     working = queue(replace(CALM, counts={"active": 2}), history=history)
     live = risen(uptime_in_seconds="9000")
-    seen = sight(queues=working, clients=[replace(WORKER, age=70)], **live)
-    assert ids(seen) == []
-    assert "del bull:mails:5:lock bull:mails:6:lock" in notes(seen)[0]
+    facts = sight(queues=working, clients=[replace(WORKER, age=70)], **live)
+    assert ids(facts) == []
+    assert "del bull:mails:5:lock bull:mails:6:lock" in notes(facts)[0]
 
 
 def test_retry_covers_only_the_most_common_error():
@@ -203,22 +203,22 @@ def test_bull_repeatable_is_not_called_legacy():
 def test_the_stalls_of_one_restart_are_a_note(age, names):
     fetched = [Event(80, "active", job) for job in "123"]
     history = History([*fetched, *(Event(10, "stalled", job) for job in "123")])
-    seen = sight(queues=queue(CALM, history=history), clients=[replace(BUSY, age=age)])
-    assert (ids(seen), len(notes(seen))) == (names, 1 - len(names))
-    assert all("killed" not in one.why for one in found(seen))
+    facts = sight(queues=queue(CALM, history=history), clients=[replace(BUSY, age=age)])
+    assert (ids(facts), len(notes(facts))) == (names, 1 - len(names))
+    assert all("killed" not in finding.why for finding in found(facts))
 
 
 def test_removed_failures_are_read_from_events():
     history = History([Event(5, "failed", job, "no route") for job in "1234"])
-    told = only(sight(queues=queue(CALM, history=history), clients=[BUSY]))
-    assert (told.id, "no route" in told.seen) == ("jobs.failing", True)
-    assert "queues retry" not in told.do
+    finding = only(sight(queues=queue(CALM, history=history), clients=[BUSY]))
+    assert (finding.id, "no route" in finding.seen) == ("jobs.failing", True)
+    assert "queues retry" not in finding.do
 
 
 def test_duplicate_id_of_an_unfinished_job_is_intended():
     history = History([Event(9, "added", "a"), Event(5, "duplicated", "a")], duplicated=[Job("a")])
-    seen = sight(queues=queue(CALM, history=history), clients=[BUSY])
-    assert (ids(seen), "1 of the last 2 adds had no effect" in notes(seen)[0]) == ([], True)
+    facts = sight(queues=queue(CALM, history=history), clients=[BUSY])
+    assert (ids(facts), "1 of the last 2 adds had no effect" in notes(facts)[0]) == ([], True)
 
 
 @pytest.mark.parametrize(("noscript", "names"), [(0, ["scripts.failing"]), (9, [])])
@@ -228,8 +228,8 @@ def test_script_reloads_are_not_failures(noscript, names):
         errorstat_WRONGTYPE="count=9",
         errorstat_NOSCRIPT=f"count={noscript}",
     )
-    told = ids(sight(queues=queue(CALM), clients=[BUSY], **live))
-    assert [name for name in told if name != "errors.rising"] == names
+    finding_ids = ids(sight(queues=queue(CALM), clients=[BUSY], **live))
+    assert [name for name in finding_ids if name != "errors.rising"] == names
 
 
 def test_a_flush_only_matters_where_there_are_queues():
@@ -240,8 +240,8 @@ def test_a_flush_only_matters_where_there_are_queues():
 
 
 def test_notes_worker_much_older_than_the_others():
-    seen = sight(queues=queue(CALM), clients=[BUSY, replace(BUSY, age=30, address="10.0.0.8:1")])
-    assert "the worker at 10.0.0.7:4000 has been connected for 83m" in notes(seen)[0]
+    facts = sight(queues=queue(CALM), clients=[BUSY, replace(BUSY, age=30, address="10.0.0.8:1")])
+    assert "the worker at 10.0.0.7:4000 has been connected for 83m" in notes(facts)[0]
 
 
 def test_displaced_jobs_are_not_also_called_missing():
@@ -273,8 +273,8 @@ def test_every_problem_that_harms_jobs_or_memory_is_a_diagnosis(kind):
 
 def test_advice_for_another_database_names_it():
     commands = Commands(address="redis://db.example:6380")
-    told = advice.queue_task(commands, "retry", Queue("bull", "mails", 2))
-    assert told == "sturdis queues retry redis://db.example:6380/2 bull:mails"
+    command = advice.queue_task(commands, "retry", Queue("bull", "mails", 2))
+    assert command == "sturdis queues retry redis://db.example:6380/2 bull:mails"
 
 
 OF_BULL = replace(IDLE, has_settings=False)
@@ -300,8 +300,8 @@ def test_connection_name_alone_is_not_a_bull_worker(sample, others, name):
 )
 def test_detects_leftover_workers_by_fetching_connections(ages, is_noted):
     workers = [replace(WORKER, age=age) for age in ages]
-    seen = sight(queues=queue(CALM), clients=[*workers, *(replace(BUSY, age=n) for n in ages)])
-    assert any("left over" in note for note in notes(seen)) == is_noted
+    facts = sight(queues=queue(CALM), clients=[*workers, *(replace(BUSY, age=n) for n in ages)])
+    assert any("left over" in note for note in notes(facts)) == is_noted
 
 
 @pytest.mark.parametrize(
@@ -319,8 +319,8 @@ def test_detects_leftover_workers_by_fetching_connections(ages, is_noted):
 )
 def test_an_option_without_effect_is_a_note(job, option, words):
     history = History(completed=[Job(job, options=frozenset({option, "attempts"}))])
-    seen = sight(queues=queue(CALM, history=history), clients=[BUSY])
-    assert (ids(seen), [words in note for note in notes(seen)]) == ([], [True] if words else [])
+    facts = sight(queues=queue(CALM, history=history), clients=[BUSY])
+    assert (ids(facts), [words in note for note in notes(facts)]) == ([], [True] if words else [])
 
 
 @pytest.mark.parametrize(("stalls", "started"), [(1, 5), (0, 5000)])
@@ -347,8 +347,8 @@ def test_completed_jobs_show_who_lacks_a_handler(name, words):
 def test_detects_scheduler_stopped_by_deduplication(job, is_cause):
     check = KeyCheck([Problem(Kind.SCHEDULER_DEAD, MAILS, 1, ("tick",))])
     merged = queue(CALM, history=History([Event(5, "deduplicated", job, "tick")]))
-    told = only(sight(queues=merged, clients=[BUSY], check=check))
-    assert ("Remove deduplication" in told.do) == is_cause
+    finding = only(sight(queues=merged, clients=[BUSY], check=check))
+    assert ("Remove deduplication" in finding.do) == is_cause
 
 
 @pytest.mark.parametrize(
@@ -385,8 +385,8 @@ def test_a_stray_job_may_come_from_a_retry():
 def test_a_worker_that_was_restarted_at_once_may_have_crashed():
     history = History([Event(80, "active", "1"), Event(10, "stalled", "1")])
     history = replace(history, waiting=[Job("1", started=80, stalls=2)])
-    told = only(sight(queues=queue(CALM, history=history), clients=[replace(BUSY, age=80)]))
-    assert "Possible causes:\n- the worker was killed" in told.why
+    finding = only(sight(queues=queue(CALM, history=history), clients=[replace(BUSY, age=80)]))
+    assert "Possible causes:\n- the worker was killed" in finding.why
 
 
 def test_wrong_key_type_ranks_above_the_workers_it_stopped():
@@ -402,8 +402,8 @@ def test_wrong_key_type_ranks_above_the_workers_it_stopped():
 )
 def test_later_second_worker_on_a_host_is_a_note(address, age, count):
     pair = [replace(WORKER, age=60), replace(WORKER, address=address, age=age)]
-    seen = sight(queues=queue(CALM), clients=pair)
-    assert (ids(seen), sum("two workers" in note for note in notes(seen))) == ([], count)
+    facts = sight(queues=queue(CALM), clients=pair)
+    assert (ids(facts), sum("two workers" in note for note in notes(facts))) == ([], count)
 
 
 @pytest.mark.parametrize(("address", "names"), [("10.0.0.7:1", []), ("b:1", ["clients.contract"])])

@@ -44,33 +44,33 @@ SNAPSHOTS = Path(__file__).with_name("screens")
 
 
 def generated(seed):
-    chance = random.Random(seed)  # noqa: S311
-    queues = [Queue("bull", f"q{number}") for number in range(chance.choice([1, 3, 9, 40]))]
+    rng = random.Random(seed)  # noqa: S311
+    queues = [Queue("bull", f"q{number}") for number in range(rng.choice([1, 3, 9, 40]))]
     findings = []
-    for number, name in enumerate(chance.sample(sorted(CATALOG), chance.choice([0, 1, 4, 15]))):
-        why = chance.choice([possible(["first", "second"]), likely("first", ["hidden cause"])])
+    for number, name in enumerate(rng.sample(sorted(CATALOG), rng.choice([0, 1, 4, 15]))):
+        why = rng.choice([possible(["first", "second"]), likely("first", ["hidden cause"])])
         base = Diagnosis(
-            name, chance.choice([*Severity]), f"headline {number}", "", why, "",
-            is_over=chance.random() < 0.15, caused_by=chance.choice(["", *CATALOG]),
+            name, rng.choice([*Severity]), f"headline {number}", "", why, "",
+            is_over=rng.random() < 0.15, caused_by=rng.choice(["", *CATALOG]),
         )  # fmt: skip
-        places = chance.sample(queues, chance.randint(1, len(queues))) if number % 3 else [None]
+        places = rng.sample(queues, rng.randint(1, len(queues))) if number % 3 else [None]
         for queue in places:
-            log = "\n".join(f"line {line} of {number}" for line in range(chance.randint(1, 12)))
+            log = "\n".join(f"line {line} of {number}" for line in range(rng.randint(1, 12)))
             do = f"step {number}:\n  sturdis fix {number} {queue}\n{OTHERWISE}\nLater step {number}"
             finding = replace(base, seen=f"{queue}: {log}", do=do)
-            findings.append(finding.about(queue) if queue else finding)
-    concerned = chance.sample(queues, chance.randrange(2))
+            findings.append(finding.with_queue(queue) if queue else finding)
+    concerned = rng.sample(queues, rng.randrange(2))
     return Diagnoses(
         "redis://h:1",
         ranked(findings),
-        [Unseen(f"gap {number}", ("clients.list",)) for number in range(chance.randrange(2))],
-        [f"{chance.choice(queues)}: note {number}" for number in range(chance.randrange(9))],
+        [Unseen(f"gap {number}", ("clients.list",)) for number in range(rng.randrange(2))],
+        [f"{rng.choice(queues)}: note {number}" for number in range(rng.randrange(9))],
         coverage=Coverage(),
         queues=queues,
         states=[QueueState(queue, workers=1) for queue in queues],
-        facts=[(str(chance.choice(queues)), f"fact {n}") for n in range(chance.randrange(9))],
+        facts=[(str(rng.choice(queues)), f"fact {n}") for n in range(rng.randrange(9))],
         concerns=[Concern(str(queue), "failures") for queue in concerned],
-        last_completion=chance.choice([None, 1, 5000]),
+        last_completion=rng.choice([None, 1, 5000]),
         examined_at=NOW,
     )
 
@@ -100,9 +100,11 @@ def test_verbose_only_adds(seed):
 def test_lost_jobs_and_their_restore_come_first(seed):
     result = generated(seed)
     # An ongoing eviction is the one problem that must be fixed before a restore.
-    result = replace(result, found=[found for found in result.found if found.id != "keys.evicted"])
+    result = replace(
+        result, found=[finding for finding in result.found if finding.id != "keys.evicted"]
+    )
     flushed = Diagnosis("keys.flushed", Severity.SERIOUS, "a flush", "seen", "why", "deny it")
-    result = with_flush_in_backup(result.plus(flushed))
+    result = with_flush_in_backup(result.with_findings(flushed))
     screen = screen_of(result)
     assert screen.startswith("18 jobs were lost in a flush at 14:13:06 UTC, 14s ago")
     assert re.search(r"(?m)^ +(sturdis .*)", screen)[1] == RESTORE
@@ -114,7 +116,9 @@ def test_lost_jobs_and_their_restore_come_first(seed):
 def test_selected_queue_keeps_the_findings_of_the_server(seed):
     result = generated(seed)
     selected = selection.only_queues(result, ["q0"])
-    assert list(selected.found) == [one for one in result.found if one.queue in ("", "q0")]
+    assert list(selected.found) == [
+        finding for finding in result.found if finding.queue in ("", "q0")
+    ]
     assert not re.search(r"\bq[1-9]", screen_of(selected))
 
 
@@ -163,7 +167,7 @@ def test_healthy_queue_gets_plain_good_news():
 
 def test_first_line_says_that_jobs_run_and_settings_are_unsafe():
     unsafe = Diagnosis("persistence.appendonly", Severity.SERIOUS, "it is off", "no", "why", "do")
-    first, *_others, last = screen_of(judged(moving()).plus(unsafe)).split("\n")
+    first, *_others, last = screen_of(judged(moving()).with_findings(unsafe)).split("\n")
     assert first == "Jobs are being processed, but the server's settings are unsafe"
     assert last.endswith("no current problems found, 1 warning.")
 
@@ -181,7 +185,7 @@ def test_advice_names_only_options_of_the_version_in_use(release, starts, advise
     events = [Event(30 - number, "active", "7") for number in range(12)]
     queue = moving((5, 5), history=History(events, waiting=[Job("7", starts=starts)]))
     queue = replace(queue, after=replace(queue.after, release=release, has_settings=True))
-    (looping,) = (one for one in judged(queue).found if one.id == "jobs.looping")
+    (looping,) = (finding for finding in judged(queue).found if finding.id == "jobs.looping")
     assert set(re.findall("attemptsStarted|maxStartedAttempts", looping.do)) == advised
 
 

@@ -21,10 +21,10 @@ def test_listed_commands_print_json_and_write_nothing(tmp_path):
         fill_with_completed_jobs(server, "QUEUE")
         changes = server.info("persistence")["rdb_changes_since_last_save"]
         for command in commands:
-            words = command.replace("redis://HOST:6379", url_of(server)).split()
-            result = json.loads(sturdis(*words, cwd=tmp_path).stdout)
+            args = command.replace("redis://HOST:6379", url_of(server)).split()
+            result = json.loads(sturdis(*args, cwd=tmp_path).stdout)
             assert "error" not in result, command
             assert server.info("persistence")["rdb_changes_since_last_save"] == changes, command
-            if words[0] == "doctor":
+            if args[0] == "doctor":
                 assert {"notes", "unseen"} <= set(result)
                 assert {"wrong_now", "seen", "why", "do"} <= set(result["findings"][0])

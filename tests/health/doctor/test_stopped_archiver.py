@@ -27,9 +27,9 @@ RUNNING = {"running": {}}
 
 
 def server(restore):
-    found = pod(SPEC, ready=False) | {"kind": "Pod"}
-    found["status"]["initContainerStatuses"] = [{"name": "restore", "state": restore}]
-    return found
+    manifest = pod(SPEC, ready=False) | {"kind": "Pod"}
+    manifest["status"]["initContainerStatuses"] = [{"name": "restore", "state": restore}]
+    return manifest
 
 
 def archiver(state, created="2026-01-02T00:00:00Z"):
@@ -39,12 +39,12 @@ def archiver(state, created="2026-01-02T00:00:00Z"):
 
 
 @pytest.fixture
-def held(tmp_path):
+def cluster_objects(tmp_path):
     """Give the list of the objects that the cluster has."""
-    found = []
-    with holding(found, tmp_path) as kubeconfig:
+    objects = []
+    with holding(objects, tmp_path) as kubeconfig:
         os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
-        yield found
+        yield objects
 
 
 @pytest.mark.slow
@@ -56,11 +56,17 @@ def held(tmp_path):
         (RUNNING, "is waiting for data from the backup", "-c restore"),
     ],
 )
-def test_the_newest_archiver_explains_what_an_empty_volume_waits_for(state, what, do, held):
-    held += [server(RUNNING), archiver(NO_IMAGE, "2026-01-01T00:00:00Z"), archiver(state)]
+def test_the_newest_archiver_explains_what_an_empty_volume_waits_for(
+    state, what, do, cluster_objects
+):
+    cluster_objects += [
+        server(RUNNING),
+        archiver(NO_IMAGE, "2026-01-01T00:00:00Z"),
+        archiver(state),
+    ]
     with connect(THERE, SPEC) as (cluster, spec):
         before = set(threading.enumerate())
-        seen, *_later = DeploymentWatch(cluster, spec, 2).scenes()
+        seen, *_later = DeploymentWatch(cluster, spec, 2).watch_states()
         for watching in set(threading.enumerate()) - before:
             watching.join()
     (trouble,) = troubles(seen, cluster.commands)
@@ -71,12 +77,14 @@ def test_the_newest_archiver_explains_what_an_empty_volume_waits_for(state, what
 @pytest.mark.parametrize(
     ("restore", "severity"), [(RUNNING, Severity.CRITICAL), ({"terminated": {}}, Severity.SERIOUS)]
 )
-def test_doctor_names_the_image_whether_or_not_a_pod_waits_for_it(restore, severity, held):
+def test_doctor_names_the_image_whether_or_not_a_pod_waits_for_it(
+    restore, severity, cluster_objects
+):
     owner = {"kind": "StatefulSet", "metadata": {"name": "redis"}, "spec": {"replicas": 1}}
-    held += [owner, server(restore), archiver(NO_IMAGE)]
-    found = {one.id: one for one in run.doctor(THERE, SPEC).found}
-    assert "pod.restoring" not in found
-    assert (found["pod.archiver"].severity, found["pod.archiver"].seen) == (
+    cluster_objects += [owner, server(restore), archiver(NO_IMAGE)]
+    findings = {finding.id: finding for finding in run.doctor(THERE, SPEC).found}
+    assert "pod.restoring" not in findings
+    assert (findings["pod.archiver"].severity, findings["pod.archiver"].seen) == (
         severity,
         "manifest unknown",
     )

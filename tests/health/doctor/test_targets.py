@@ -37,7 +37,7 @@ def test_changes_to_redis_url_server_are_announced_and_logged(tmp_path):
         "REDIS_URL", deleted, True,
     )  # fmt: skip
     entries = [json.loads(line) for line in log.path().read_text().splitlines()]
-    *_of_earlier_tests, switched, cleaned = (one for one in entries if one["target"] == url)
+    *_of_earlier_tests, switched, cleaned = (entry for entry in entries if entry["target"] == url)
     assert (switched["task"], switched["origin"]) == ("append-only", "REDIS_URL")
     assert (cleaned["task"], cleaned["jobs"]) == ("clean", deleted)
 
@@ -48,11 +48,14 @@ def test_second_run_reports_no_settings_change(tmp_path, row):
     settings = ("--appendonly", "yes", "--maxmemory", "200mb")
     with start_server(tmp_path, *settings, server=row.server) as server:
         verify(url_of(server))
-        found = {one.check: one.verdict for one in verify(url_of(server), write=True).findings}
+        verdicts = {
+            finding.check: finding.verdict
+            for finding in verify(url_of(server), write=True).findings
+        }
         examination = examined(server)
-    assert found["persistence.lasting"] is found["bullmq.job"] is Verdict.PASS
-    assert found["settings.lasting"] is not Verdict.WARN
-    assert Verdict.UNKNOWN not in found.values()
+    assert verdicts["persistence.lasting"] is verdicts["bullmq.job"] is Verdict.PASS
+    assert verdicts["settings.lasting"] is not Verdict.WARN
+    assert Verdict.UNKNOWN not in verdicts.values()
     assert (ids(examination), examination.unseen) == (set(), ())
 
 
@@ -64,7 +67,9 @@ def test_fixes_work_on_each_release(tmp_path, row):
         server.call("SET", "key", 1)
         assert run.switch_on(url, agree=lambda _plan: None).seconds
         assert server.info("persistence")["aof_enabled"] == "1"
-        lasting = next(one for one in verify(url).findings if one.check == "persistence.lasting")
+        lasting = next(
+            finding for finding in verify(url).findings if finding.check == "persistence.lasting"
+        )
         assert lasting.verdict is Verdict.WARN
         assert run.heal(url, agree=lambda _plan: None).steps == ()
         fill_with_completed_jobs(server)
@@ -73,5 +78,5 @@ def test_fixes_work_on_each_release(tmp_path, row):
 
 def test_second_log_is_not_taken_for_a_host(tmp_path):
     (tmp_path / "b.log").touch()
-    refused = sturdis("doctor", "--logs", "a.log", f"{tmp_path.name}/b.log", cwd=tmp_path.parent)
-    assert (refused.returncode, "--logs FILE --logs FILE" in refused.stderr) == (2, True)
+    result = sturdis("doctor", "--logs", "a.log", f"{tmp_path.name}/b.log", cwd=tmp_path.parent)
+    assert (result.returncode, "--logs FILE --logs FILE" in result.stderr) == (2, True)

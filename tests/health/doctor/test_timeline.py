@@ -127,7 +127,7 @@ def restarted_empty(folder, scene):
 def test_empty_restart_under_idle_workers_is_reported_as_possible_loss(tmp_path):
     with restarted_empty(tmp_path, "scheduled") as server:
         result = examined(server)
-    assert (ids(result), result.jobs_now) == ({"server.emptied"}, "trouble")
+    assert (ids(result), result.job_health) == ({"server.emptied"}, "trouble")
     first_step, *later_steps = told(result, "server.emptied").do.split("\n")
     assert "restore" in first_step
     assert any("restart the application" in step for step in later_steps)
@@ -155,7 +155,7 @@ def test_a_blocked_event_loop_stays_among_the_causes(tmp_path):
     with start_server(tmp_path, *SETTINGS) as server, application(server, "blocked-loop"):
         wait_until(lambda: server.call("ZCARD", "bull:mails:failed") >= 1, "a stalled job")
         result = examined(server)
-    assert "event loop" in told(result, "jobs.stalling").in_brief().why
+    assert "event loop" in told(result, "jobs.stalling").summarize().why
     assert "not blocked" not in screen_of(result)
 
 
@@ -196,8 +196,8 @@ def test_queue_option_limits_the_report_and_the_exit_code(tmp_path):
         server.call("HSET", "bull:idle:meta", "version", "bullmq:6.7.0")
         server.call("SET", "bull:idle:id", 1)
         stuck, idle, typo, changing = (
-            sturdis("doctor", url_of(server), "--json", "--now", "--queue", *words)
-            for words in (["bull:mails"], ["idle"], ["mials"], ["mails", "--free-memory"])
+            sturdis("doctor", url_of(server), "--json", "--now", "--queue", *args)
+            for args in (["bull:mails"], ["idle"], ["mials"], ["mails", "--free-memory"])
         )
     assert [result.returncode for result in (stuck, idle, typo, changing)] == [1, 0, 2, 2]
     assert [queue["waiting"] for queue in json.loads(stuck.stdout)["queues"]] == [500]

@@ -20,22 +20,22 @@ def disk_sample(at: int, turns: int | None, size: int, *, is_syncing: bool = Fal
 def disk_samples(*, grew: int, fsync: int | None = None, count: int = 21) -> list[DiskSample]:
     """Glances a tenth of a second apart: the file grew before one of them, and was fsynced."""
     return [
-        disk_sample(at, 7 + (fsync is not None and at >= fsync), 100 + (at >= grew))
-        for at in range(count)
+        disk_sample(tick, 7 + (fsync is not None and tick >= fsync), 100 + (tick >= grew))
+        for tick in range(count)
     ]
 
 
 def told(seen: list[DiskSample], fsync: str = "everysec", **info: str) -> list[str]:
     live = ServerActivity(2.0, dict(healthy.INFO), healthy.INFO | info, disk_samples=seen)
-    return [one.id for one in server.unsynced(live, fsync, PLAIN)]
+    return [finding.id for finding in server.unsynced(live, fsync, PLAIN)]
 
 
 def test_reports_unsynced_write_with_a_fix():
     assert told(disk_samples(grew=3)) == ["disk.unsynced"]
     live = ServerActivity(2.0, {}, {}, disk_samples=disk_samples(grew=3))
-    (one,) = server.unsynced(live, "everysec", PLAIN)
-    assert "in the next 1.7s" in one.seen
-    always, _write, everysec = advised_commands(one.do)
+    (finding,) = server.unsynced(live, "everysec", PLAIN)
+    assert "in the next 1.7s" in finding.seen
+    always, _write, everysec = advised_commands(finding.do)
     assert always == "sturdis cli config set appendfsync always"
     assert everysec == "sturdis cli config set appendfsync everysec"
 
@@ -56,8 +56,8 @@ def test_later_fsync_clears_the_finding(grew, later):
         (disk_samples(grew=3), "no", {}),
         (disk_samples(grew=3), "", {}),
         (disk_samples(grew=3), "everysec", {"aof_rewrite_in_progress": "1"}),
-        ([disk_sample(at, 7, at, is_syncing=at == 20) for at in range(21)], "everysec", {}),
-        ([disk_sample(at, None, at) for at in range(21)], "everysec", {}),
+        ([disk_sample(tick, 7, tick, is_syncing=tick == 20) for tick in range(21)], "everysec", {}),
+        ([disk_sample(tick, None, tick) for tick in range(21)], "everysec", {}),
     ],
 )
 def test_no_finding_if_fsync_is_not_due_running_or_unseen(seen, fsync, info):

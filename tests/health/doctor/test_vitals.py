@@ -40,14 +40,14 @@ def stalled(error, age=30, completed=0):
 @pytest.mark.parametrize("error", [STALLED, LOST_LOCK, "Lock mismatch for job 1"])
 def test_a_stall_is_found_whichever_error_it_left(error):
     finding = stalled(error)
-    assert (finding.id, finding.is_wrong_now) == ("jobs.stalling", True)
-    assert f"--reason '{error.partition(' 1')[0]}'" in finding.in_brief().do
+    assert (finding.id, finding.is_active_problem) == ("jobs.stalling", True)
+    assert f"--reason '{error.partition(' 1')[0]}'" in finding.summarize().do
 
 
 @pytest.mark.pure
 def test_workers_that_outlive_a_stall_get_a_longer_lock_first_and_no_more_cpu():
     finding = stalled(LOST_LOCK)
-    assert "Possible causes:\n- a job blocks the event loop" in finding.in_brief().why
+    assert "Possible causes:\n- a job blocks the event loop" in finding.summarize().why
     assert "lockDuration" in finding.do.splitlines()[0]
     assert "more CPU" not in finding.do
     assert "killed" not in finding.why
@@ -60,7 +60,7 @@ def test_workers_that_outlive_a_stall_get_a_longer_lock_first_and_no_more_cpu():
 def test_a_cure_shows_in_the_jobs_that_completed_since(age, completed, is_wrong_now):
     finding = stalled(STALLED, age, completed)
     assert f" {completed} jobs have completed since" in finding.seen
-    assert finding.is_wrong_now == is_wrong_now
+    assert finding.is_active_problem == is_wrong_now
 
 
 @pytest.mark.pure
@@ -69,7 +69,7 @@ def test_a_log_is_evidence_only_for_a_present_finding(age):
     logged = findings.judge("log", scan([f"Error: {LOST_LOCK}\nError: {STALLED}\n".encode()])).found
     merged = merging.merged(logged, [stalled(STALLED, age, 100)])
     assert len(merged) == (1 if age == 30 else 3)
-    assert merged[0].is_wrong_now
+    assert merged[0].is_active_problem
     assert "Missing lock for job" in merged[0].seen
 
 
@@ -88,9 +88,9 @@ def test_any_rising_error_is_a_fact_and_trouble_if_it_hits_queues(word, command)
 @pytest.mark.pure
 @pytest.mark.parametrize("seed", range(20))
 def test_a_scheduler_is_unusual_if_its_rate_or_its_pending_jobs_are(seed):
-    chance = random.Random(seed)  # noqa: S311
-    planned, pending = chance.choice([1, 60, 86_400]), chance.choice([1, 1, 3])
-    factor = chance.choice([0.1, 0.9, 1, 1.1, 10])
+    rng = random.Random(seed)  # noqa: S311
+    planned, pending = rng.choice([1, 60, 86_400]), rng.choice([1, 1, 3])
+    factor = rng.choice([0.1, 0.9, 1, 1.1, 10])
     ids = [f"repeat:tick:{1000 * planned * turn}" for turn in range(9)]
     events = [Event((5 - turn) * planned * factor, "active", ids[turn]) for turn in range(5)]
     history = History(events, delayed=[Job(job) for job in ids[5 : 5 + pending]])
@@ -112,7 +112,7 @@ def test_a_standstill_is_ok_only_if_its_worker_runs_and_jobs_take_that_long(work
     producer = replace(WORKER, name="", command="evalsha", flags="N")
     result = run.judge_server(Spec(), sight(queues=samples, clients=[producer, *workers]))
     is_usual = bool(workers) and busy <= 2 * (longest or 0)
-    assert (result.jobs_now, result.found) == ("ok" if is_usual else "unknown", ())
+    assert (result.job_health, result.found) == ("ok" if is_usual else "unknown", ())
 
 
 @pytest.mark.pure
@@ -124,7 +124,7 @@ def test_workers_that_came_after_the_last_stall_decide_no_cause():
         "- the previous workers were killed during a job\n"
         "- a job blocked the event loop of the previous workers"
     )
-    assert causes in finding.in_brief().why
+    assert causes in finding.summarize().why
 
 
 async def add_large(url):
@@ -139,5 +139,5 @@ def test_doctor_and_queues_show_name_the_field_that_makes_jobs_large(tmp_path):
     with start_server(tmp_path, *SETTINGS) as server:
         asyncio.run(add_large(url_of(server)))
         assert examined(server).facts == (("bull:mails", fact),)
-        shown = sturdis("queues", "show", "--target", url_of(server), "mails", "--json")
-    assert json.loads(shown.stdout)["facts"] == [fact]
+        result = sturdis("queues", "show", "--target", url_of(server), "mails", "--json")
+    assert json.loads(result.stdout)["facts"] == [fact]

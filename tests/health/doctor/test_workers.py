@@ -54,7 +54,7 @@ def left(server: Server, key: str) -> int:
 
 def queues_of(found: Diagnoses, name: str) -> list[str]:
     """Return the queues that have a problem."""
-    seen = (one.seen.splitlines() for one in found.found if one.id == name)
+    seen = (finding.seen.splitlines() for finding in found.found if finding.id == name)
     return [line.partition(": ")[0] for lines in seen for line in lines]
 
 
@@ -96,26 +96,26 @@ def stuck(folder: Path) -> Iterator[tuple[Server, subprocess.Popen[str]]]:
 def test_explains_why_jobs_wait(tmp_path):
     with stuck(tmp_path / "data") as (server, process):
         add_by_hand(server, "nobody")
-        found = examined(server)
+        report = examined(server)
         # Well below what is used: buffers that shrink would let the new worker fetch its job.
         server.call("CONFIG", "SET", "maxmemory", int(server.info("memory")["used_memory"]) // 2)
         start_worker(process, "nobody")
         full = examined(server)
-    assert queues_of(found, "workers.none") == ["bull:nobody"]
-    assert queues_of(found, "workers.idle") == ["bull:stuck"]
-    idle = told(found, "workers.idle")
+    assert queues_of(report, "workers.none") == ["bull:nobody"]
+    assert queues_of(report, "workers.idle") == ["bull:stuck"]
+    idle = told(report, "workers.idle")
     assert "BullMQ 6.3.2" in idle.why
     assert "Upgrade BullMQ to 6.3.3" in idle.do
-    assert queues_of(found, "queue.paused") == ["bull:paused"]
-    assert queues_of(found, "jobs.failing") == ["bull:failing"]
-    assert re.search(r"(\d+) of the last \1 jobs failed", told(found, "jobs.failing").seen)
-    assert "no route to the printer" in told(found, "jobs.failing").seen
-    notes = {note.partition(": ")[0]: note for note in found.notes if "backup" not in note}
+    assert queues_of(report, "queue.paused") == ["bull:paused"]
+    assert queues_of(report, "jobs.failing") == ["bull:failing"]
+    assert re.search(r"(\d+) of the last \1 jobs failed", told(report, "jobs.failing").seen)
+    assert "no route to the printer" in told(report, "jobs.failing").seen
+    notes = {note.partition(": ")[0]: note for note in report.notes if "backup" not in note}
     (restart,) = (note for note in notes if note.startswith("Redis restarted"))
     assert notes.keys() == {"bull:busy", "bull:limited", restart}
     assert "busy with 1" in notes["bull:busy"]
     assert "rate limit, which expires in" in notes["bull:limited"]
-    assert ids(found) == {
+    assert ids(report) == {
         "workers.none", "workers.idle", "queue.paused", "jobs.failing", "bullmq.release",
     }  # fmt: skip
     assert "bull:nobody" in queues_of(full, "workers.refused")

@@ -37,8 +37,8 @@ def test_unanswered_probes_keep_the_same_interval(tmp_path):
     stop = Stop()
     with_conf = program(tmp_path / "server", f'exec {binaries.find_embedded()} {conf} "$@"')
     with start_server(tmp_path / "data", server=with_conf) as server:
-        place = ports.ProbeAddress(LOOPBACK, server.port, conf)
-        arguments = (place, 1, EVERY, events.put, stop)
+        address = ports.ProbeAddress(LOOPBACK, server.port, conf)
+        arguments = (address, 1, EVERY, events.put, stop)
         watching = threading.Thread(target=host.watch, args=arguments)
         watching.start()
         assert events.get() == Replied(1, "+PONG")

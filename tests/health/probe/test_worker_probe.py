@@ -54,9 +54,9 @@ def test_stuck_jobs_fail_the_read_only_probe(server):
     asyncio.run(add(server, "left"))
     before = server.info("persistence")["rdb_changes_since_last_save"]
     target = f"redis://{LOOPBACK}:{server.port}"
-    probed = sturdis("probe", "--target", target, "--seconds", "1", "left", "none")
-    assert probed.returncode == 1
-    assert probed.stdout == (
+    result = sturdis("probe", "--target", target, "--seconds", "1", "left", "none")
+    assert result.returncode == 1
+    assert result.stdout == (
         "stuck    bull:left: 1 job is waiting, and no job was picked up in 1s. "
         "Restart the workers\n"
         "unknown  bull:none: queue not found\n"
@@ -88,13 +88,13 @@ def test_worker_on_a_long_job_is_healthy(server):
         worker = Worker("long", process, {"connection": connection})
         await taken.wait()
         await add(server, "long")
-        found = [await asyncio.to_thread(judged, server, "long")]
+        verdicts = [await asyncio.to_thread(judged, server, "long")]
         # a worker that computes renews no lock
         server.call("DEL", *keys_of_locks(server))
-        found.append(await asyncio.to_thread(judged, server, "long"))
+        verdicts.append(await asyncio.to_thread(judged, server, "long"))
         done.set()
         await worker.close(force=True)
-        return found
+        return verdicts
 
     with_lock, without = asyncio.run(work())
     assert with_lock == (State.TAKEN, "1 job active, 1 waiting")
@@ -110,9 +110,9 @@ def keys_of_locks(server: Server) -> tuple[bytes, ...]:
 
 def test_unreachable_server_fails_only_a_strict_probe():
     target = ("--target", f"redis://{LOOPBACK}:{ports.free_port()}")
-    probed = sturdis("probe", *target, "mails")
-    assert probed.returncode == 0
-    assert probed.stdout.startswith("unknown  bull:mails: cannot connect to")
+    result = sturdis("probe", *target, "mails")
+    assert result.returncode == 0
+    assert result.stdout.startswith("unknown  bull:mails: cannot connect to")
     assert sturdis("probe", "--strict", *target, "mails").returncode == 3
 
 

@@ -88,14 +88,14 @@ def server(request, tmp_path_factory):
 def test_denied_command_makes_its_checks_unknown(server, command):
     rules = ("reset", "on", "nopass", "~*", "&*", "+@all", f"-{command}")
     server.call("ACL", "SETUSER", "looker", *rules)
-    found = troubles(server.port, spec=SPEC, user="looker")
-    defects = found.pop("server.defects", "none open")
-    if found.get("persistence.fsync") == "warn":  # the disk is busy, whatever the user may do
-        del found["persistence.fsync"]
+    verdicts = troubles(server.port, spec=SPEC, user="looker")
+    defects = verdicts.pop("server.defects", "none open")
+    if verdicts.get("persistence.fsync") == "warn":  # the disk is busy, whatever the user may do
+        del verdicts["persistence.fsync"]
     expected = dict.fromkeys(set(NEEDED_BY[command]) - NOT_SHOWN_HERE, "unknown")
     if command == "config|get":
         expected |= dict.fromkeys(expected.keys() - OF_SETTINGS, "n/a")
-    assert found == expected
+    assert verdicts == expected
     assert (defects == "unknown") == (command == "info")
 
 
@@ -110,9 +110,11 @@ def test_cleans_up_without_unlink_permission(server):
 def test_denied_keys_make_write_checks_unknown(server):
     rules = ("reset", "on", "nopass", "~bull:*", "&*", "+@all")
     server.call("ACL", "SETUSER", "looker", *rules)
-    found = troubles(server.port, spec=SPEC, user="looker")
-    assert found["roundtrip"] == found["bullmq.job"] == found["bullmq.features"] == "unknown"
-    assert "fail" not in found.values()
+    verdicts = troubles(server.port, spec=SPEC, user="looker")
+    assert (
+        verdicts["roundtrip"] == verdicts["bullmq.job"] == verdicts["bullmq.features"] == "unknown"
+    )
+    assert "fail" not in verdicts.values()
 
 
 @pytest.mark.slow
@@ -124,12 +126,12 @@ def test_renamed_command_makes_its_checks_unknown(tmp_path, program, command):
     renamed = ("--rename-command", command, "elsewhere")
     with start_server(tmp_path, *WELL, *renamed, server=program, ready=ready) as server:
         server.call("SET", "mine", 1)
-        found = troubles(server.port, spec=SPEC)
-    found.pop("server.defects", None)
+        verdicts = troubles(server.port, spec=SPEC)
+    verdicts.pop("server.defects", None)
     # BullMQ's scripts call GET and INFO by name: to them it is missing.
-    broken = {check for check, given in found.items() if given not in ("unknown", "n/a")}
+    broken = {check for check, verdict in verdicts.items() if verdict not in ("unknown", "n/a")}
     assert broken <= {"bullmq.job", "bullmq.features"}
-    assert "unknown" in found.values()
+    assert "unknown" in verdicts.values()
 
 
 @pytest.mark.slow
@@ -138,10 +140,10 @@ def test_user_without_permissions_connects_and_sees_nothing(tmp_path, program):
     with start_server(tmp_path, "--user", "nobody", "on", ">pw", "-@all", server=program) as server:
         url = f"redis://nobody@127.0.0.1:{server.port}"
         environ = {**os.environ, "REDISCLI_AUTH": "pw"}
-        answer = sturdis("verify", "-v", url, env=environ)
-        assert (answer.returncode, answer.stderr) == (3, "")
-        assert "pass[bullmq.job]" not in answer.stdout
-        refused = sturdis("cli", "--target", url, "ping", env=environ)
-        assert (refused.returncode, refused.stdout.split()[0]) == (1, "NOPERM")
+        result = sturdis("verify", "-v", url, env=environ)
+        assert (result.returncode, result.stderr) == (3, "")
+        assert "pass[bullmq.job]" not in result.stdout
+        ping_result = sturdis("cli", "--target", url, "ping", env=environ)
+        assert (ping_result.returncode, ping_result.stdout.split()[0]) == (1, "NOPERM")
         other = sturdis("verify", f"{url}/3", env=environ)
         assert (other.returncode, error_code(other)) == (13, "target.refused")

@@ -53,10 +53,10 @@ def test_redis_defects_do_not_apply_to_compatible_servers():
 
 def test_findings_have_unique_ids_promise_evidence_and_reason():
     report = checks.check(Spec(), HEALTHY)
-    assert {one.check for one in report.findings} == {
-        one.id
-        for one in checks.CHECKS
-        if one.id
+    assert {entry.check for entry in report.findings} == {
+        entry.id
+        for entry in checks.CHECKS
+        if entry.id
         not in {
             checks.ON_REQUEST,
             "quota",
@@ -67,8 +67,8 @@ def test_findings_have_unique_ids_promise_evidence_and_reason():
             *checks.WITH_SLOTS,
         }
     }
-    assert len({one.id for one in checks.CHECKS}) == len(checks.CHECKS)
-    assert all(one.promise and one.seen and one.why for one in report.findings)
+    assert len({entry.id for entry in checks.CHECKS}) == len(checks.CHECKS)
+    assert all(entry.promise and entry.seen and entry.why for entry in report.findings)
 
 
 @pytest.mark.parametrize(
@@ -176,21 +176,21 @@ def test_harmless_differences_pass(facts):
     ],
 )
 def test_a_restart_is_judged_when_it_was_asked_for(restarted, verdict):
-    asked = replace(HEALTHY, restarted=restarted)
-    assert finding(asked, "persistence.restart").verdict is verdict
+    facts = replace(HEALTHY, restarted=restarted)
+    assert finding(facts, "persistence.restart").verdict is verdict
 
 
 def test_a_setting_of_the_spec_is_no_drift():
     spec = Spec(memory=Memory(limit="2Gi"))
     assert not_passed(HEALTHY, spec) == {"configuration": Verdict.WARN}
-    do = finding(HEALTHY, "configuration", spec).do
-    assert commands_in(do) == ["sturdis cli config set maxmemory 1288490188"]
+    advice = finding(HEALTHY, "configuration", spec).do
+    assert commands_in(advice) == ["sturdis cli config set maxmemory 1288490188"]
     assert not_passed(configured(maxmemory="1288490188"), spec) == {}
 
 
 def test_advised_command_fixes_a_wrong_setting():
-    do = finding(configured(maxmemory_policy="volatile-lru"), "memory.policy").do
-    assert commands_in(do) == ["sturdis cli config set maxmemory-policy noeviction"]
+    advice = finding(configured(maxmemory_policy="volatile-lru"), "memory.policy").do
+    assert commands_in(advice) == ["sturdis cli config set maxmemory-policy noeviction"]
 
 
 def test_advice_at_most_doubles_a_foreign_servers_limit():
@@ -210,9 +210,9 @@ def test_advice_at_most_doubles_a_foreign_servers_limit():
 )
 def test_advises_a_size_only_for_a_server_with_its_own_limit(machine, size):
     unlimited = configured(maxmemory="0", maxmemory_policy="allkeys-lru")
-    do = finding(replace(unlimited, machine=machine, has_spec=False), "memory.maxmemory").do
-    assert do.endswith(f"sturdis cli config set maxmemory {size} maxmemory-policy noeviction")
-    asks_for_a_size = do.startswith("choose a SIZE") and "well above the 1 MiB in use" in do
+    advice = finding(replace(unlimited, machine=machine, has_spec=False), "memory.maxmemory").do
+    assert advice.endswith(f"sturdis cli config set maxmemory {size} maxmemory-policy noeviction")
+    asks_for_a_size = advice.startswith("choose a SIZE") and "well above the 1 MiB in use" in advice
     assert asks_for_a_size == (size == "SIZE")
 
 

@@ -113,8 +113,8 @@ def test_queue_warning_names_the_exceeded_limit(completed, failed, events, wante
     retention, stream = finding(facts, "bullmq.retention"), finding(facts, "bullmq.events")
     assert (retention.verdict is Verdict.WARN) == (max(completed, failed) > 10_000)
     assert (stream.verdict is Verdict.WARN) == (events > 2 * wanted or size > 10 * 2**20)
-    for one in (retention, stream):
-        assert one.verdict is Verdict.PASS or "bull:mails" in one.seen + one.do
+    for result in (retention, stream):
+        assert result.verdict is Verdict.PASS or "bull:mails" in result.seen + result.do
 
 
 @pytest.mark.slow
@@ -124,14 +124,14 @@ def test_unexpected_info_field_never_crashes(name, value):
     if value is not None:
         changed[name] = value
     report = checks.check(Spec(), replace(HEALTHY, info=changed))
-    assert {one.verdict for one in report.findings} <= set(SEVERITY)
+    assert {result.verdict for result in report.findings} <= set(SEVERITY)
 
 
 @pytest.mark.slow
 @given(name=st.sampled_from(sorted(CONFIG)), value=WEIRD)
 def test_unexpected_setting_never_crashes(name, value):
     report = checks.check(Spec(), configured(**{name: value}))
-    assert all(one.seen for one in report.findings)
+    assert all(result.seen for result in report.findings)
 
 
 @given(name=st.sampled_from(sorted(set(INFO) - {"valkey_version", "redis_version"})))
@@ -152,5 +152,5 @@ def test_without_any_fact_every_check_is_unknown():
         sample=nothing, queues=nothing,
     )  # fmt: skip
     report = checks.check(Spec(), facts)
-    assert {one.verdict for one in report.findings} == {Verdict.UNKNOWN}
-    assert all(one.seen == one.seen.strip() != "" and one.do for one in report.findings)
+    assert {result.verdict for result in report.findings} == {Verdict.UNKNOWN}
+    assert all(result.seen == result.seen.strip() != "" and result.do for result in report.findings)

@@ -68,17 +68,17 @@ def test_network_policy_alone_does_not_prove_a_closed_port():
 
 
 def test_kubernetes_checks_are_listed_only_for_kubernetes():
-    listed = {one.check for one in checks.check(Spec(), HEALTHY).findings}
-    within = {one.check for one in checks.check(Spec(), IN_CLUSTER).findings}
+    listed = {result.check for result in checks.check(Spec(), HEALTHY).findings}
+    within = {result.check for result in checks.check(Spec(), IN_CLUSTER).findings}
     assert within - listed == checks.IN_CLUSTER
     assert all(check.startswith("cluster.") for check in checks.IN_CLUSTER)
 
 
 def test_open_port_warns_with_a_fix():
     assert not_passed(IN_CLUSTER) == OPEN
-    told = finding(IN_CLUSTER, "access")
-    assert "passwordSecret" in told.do
-    assert "sturdis apply --context test" in told.do
+    result = finding(IN_CLUSTER, "access")
+    assert "passwordSecret" in result.do
+    assert "sturdis apply --context test" in result.do
 
 
 @pytest.mark.parametrize(
@@ -222,9 +222,9 @@ def test_open_port_warns_with_a_fix():
     ],
 )  # fmt: skip
 def test_detects_deployment_faults(facts, check, verdict, told):
-    answer = finding(facts, check)
-    assert (answer.verdict, told in answer.seen) == (verdict, True), answer.seen
-    assert answer.do
+    result = finding(facts, check)
+    assert (result.verdict, told in result.seen) == (verdict, True), result.seen
+    assert result.do
 
 
 @pytest.mark.parametrize("reply", ["PONG", "NOAUTH Authentication required.", "LOADING Redis is"])
@@ -249,8 +249,8 @@ def test_skips_monitor_when_the_spec_disables_it():
 
 def test_unsupported_kinds_are_not_drift():
     facts = seen(live=LIVE | {MONITOR: NotVisible("not known")})
-    answer = finding(facts, "cluster.drift")
-    assert (answer.verdict, "Not compared" in answer.seen) == (Verdict.PASS, True)
+    result = finding(facts, "cluster.drift")
+    assert (result.verdict, "Not compared" in result.seen) == (Verdict.PASS, True)
 
 
 OURS = put("metadata", "managedFields", value=[{"manager": "sturdis", "operation": "Apply"}])
@@ -259,9 +259,9 @@ OURS = put("metadata", "managedFields", value=[{"manager": "sturdis", "operation
 def test_foreign_namespace_is_noted_but_not_drift():
     ref = Ref(NAMESPACE, "redis")
     bare = changed(LIVE[ref], put("metadata", "labels", value={"team": "a"}))
-    answer = finding(seen(live=LIVE | {ref: bare}), "cluster.drift")
-    assert answer.verdict is Verdict.PASS
-    assert "namespace/redis: not created by Sturdis" in answer.seen
+    result = finding(seen(live=LIVE | {ref: bare}), "cluster.drift")
+    assert result.verdict is Verdict.PASS
+    assert "namespace/redis: not created by Sturdis" in result.seen
     by_us = changed(bare, OURS)
     assert finding(seen(live=LIVE | {ref: by_us}), "cluster.drift").verdict is Verdict.FAIL
     labels = LIVE[ref]["metadata"]["labels"] | {"pod-security.kubernetes.io/enforce": "baseline"}
@@ -286,9 +286,9 @@ def test_image_is_pinned_by_digest_or_fixed_tag(image, pinned):
 
 def test_drift_includes_the_network_policy():
     spec = Spec(access=Access(network_policy=True))
-    wanted = objects.place(spec).wanted
-    answer = finding(seen(wanted=wanted), "cluster.drift", spec)
-    assert (answer.verdict, answer.seen) == (Verdict.FAIL, "networkpolicy/redis does not exist")
+    desired = objects.place(spec).wanted
+    result = finding(seen(wanted=desired), "cluster.drift", spec)
+    assert (result.verdict, result.seen) == (Verdict.FAIL, "networkpolicy/redis does not exist")
 
 
 def test_reports_claim_without_a_status():
@@ -297,7 +297,7 @@ def test_reports_claim_without_a_status():
 
 
 def test_advice_under_argo_cd_points_to_git():
-    (ref,) = (one for one in LIVE if one.kind.kind == "StatefulSet")
+    (ref,) = (candidate for candidate in LIVE if candidate.kind.kind == "StatefulSet")
     kept = changed(LIVE[ref], lambda it: it["spec"].update(replicas=3))
     kept["metadata"]["managedFields"] = [{"manager": "argocd-controller", "operation": "Apply"}]
     do = finding(seen(live=LIVE | {ref: kept}), "cluster.drift").do

@@ -24,8 +24,8 @@ def where(key, operator, *values):
     return {"matchExpressions": [{"key": key, "operator": operator, "values": list(values)}]}
 
 
-def judged(*found, **changes):
-    return finding(seen(prometheuses=found, **changes), "cluster.monitor")
+def judged(*prometheuses, **changes):
+    return finding(seen(prometheuses=prometheuses, **changes), "cluster.monitor")
 
 
 @pytest.mark.parametrize(

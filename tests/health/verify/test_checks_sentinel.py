@@ -47,14 +47,14 @@ AWAY = ReplicaView("redis://r:1", "it is down")
     ],
 )  # fmt: skip
 def test_judges_sentinel_replies(seen, check, verdict, evidence):
-    found = checks.check(Spec(), replace(HEALTHY, sentinels=seen)).findings
-    (one,) = (finding for finding in found if finding.check == check)
-    assert (one.verdict, evidence in one.seen) == (verdict, True), one.seen
+    findings = checks.check(Spec(), replace(HEALTHY, sentinels=seen)).findings
+    (result,) = (finding for finding in findings if finding.check == check)
+    assert (result.verdict, evidence in result.seen) == (verdict, True), result.seen
 
 
 @pytest.mark.parametrize(("closed", "verdict"), [(True, Verdict.PASS), (False, Verdict.WARN)])
 def test_checks_that_sentinel_members_have_a_password(closed, verdict):
     facts = replace(HEALTHY, sentinels=WELL, password_required=closed)
-    assert {one.check: one.verdict for one in checks.check(Spec(), facts).findings}[
+    assert {result.check: result.verdict for result in checks.check(Spec(), facts).findings}[
         "sentinel.password"
     ] is verdict

@@ -126,11 +126,13 @@ def test_unseen_facts_are_unknown(facts, unknown):
 @pytest.mark.parametrize("config", [NotVisible("CONFIG GET is empty"), {"timeout": "0"}])
 def test_hidden_settings_fall_back_to_info_or_unknown(config):
     facts = replace(informed(maxmemory_policy="volatile-lru"), config=config, guarded=False)
-    found = not_passed(facts)
-    assert found["memory.policy"] is Verdict.FAIL
-    assert found["persistence.appendfsync"] is found["access"] is Verdict.UNKNOWN
-    assert not {"memory.maxmemory", "persistence.appendonly"} & found.keys()
-    assert not [one for one in checks.check(Spec(), facts).findings if "config set" in one.do]
+    verdicts = not_passed(facts)
+    assert verdicts["memory.policy"] is Verdict.FAIL
+    assert verdicts["persistence.appendfsync"] is verdicts["access"] is Verdict.UNKNOWN
+    assert not {"memory.maxmemory", "persistence.appendonly"} & verdicts.keys()
+    assert not [
+        result for result in checks.check(Spec(), facts).findings if "config set" in result.do
+    ]
 
 
 PARTIAL = Coverage(keys=200_000, keys_searched=40_000, databases_searched=0)

@@ -35,7 +35,7 @@ pytestmark = pytest.mark.pure
     ],
 )  # fmt: skip
 def test_a_difference_names_the_field_and_both_values(wanted, live, told):
-    assert [str(one) for one in drift(wanted, live)] == told
+    assert [str(difference) for difference in drift(wanted, live)] == told
 
 
 JSON = st.recursive(

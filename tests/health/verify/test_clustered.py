@@ -28,7 +28,7 @@ def url(server: Server) -> str:
 
 
 def is_here(server: Server, key: str) -> bool:
-    return parse(text(server.call("CLUSTER", "NODES"))).is_here(key)
+    return parse(text(server.call("CLUSTER", "NODES"))).is_local_key(key)
 
 
 async def process_one(server: Server, name: str) -> None:
@@ -38,10 +38,10 @@ async def process_one(server: Server, name: str) -> None:
         done.set()
 
     address = Address(LOOPBACK, server.port)
-    async with connect_bullmq(address) as one, connect_bullmq(address) as other:
-        queue = Queue(name, {"connection": one})
+    async with connect_bullmq(address) as queue_conn, connect_bullmq(address) as worker_conn:
+        queue = Queue(name, {"connection": queue_conn})
         await queue.add("job", {})
-        worker = Worker(name, work, {"connection": other})
+        worker = Worker(name, work, {"connection": worker_conn})
         await done.wait()
         await worker.close(force=True)
 
@@ -54,34 +54,34 @@ def test_each_master_is_checked_with_its_own_slots(tmp_path, program):
             name = next(name for n in range(100) if is_here(server, name := f"{{q{n}}}"))
             asyncio.run(process_one(server, name))
             server.call("SET", "cart:42:id", 1)  # another program's, or refused: not here
-            _status, found = not_passed("--write", url(server))
-            assert {check for check, verdict in found.items() if verdict != "n/a"} <= {
+            _status, verdicts = not_passed("--write", url(server))
+            assert {check for check, verdict in verdicts.items() if verdict != "n/a"} <= {
                 "slots.served", "server.defects", "access",
             }  # fmt: skip
-            assert found["slots.served"] == "warn", "no master has a replica"
+            assert verdicts["slots.served"] == "warn", "no master has a replica"
             assert PREFIX not in str(server.call("KEYS", "*"))
 
 
 @pytest.mark.tier("embedded")
 def test_missing_hash_tag_matters_only_in_a_cluster(tmp_path):
     with clustered(tmp_path, EMBEDDED) as servers:
-        server = next(one for one in servers if is_here(one, "bull:mails:meta"))
+        server = next(node for node in servers if is_here(node, "bull:mails:meta"))
         server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
-        found = json.loads(sturdis("doctor", "--json", url(server)).stdout)
-        (problem,) = (one for one in found["findings"] if one["severity"] == "critical")
+        report = json.loads(sturdis("doctor", "--json", url(server)).stdout)
+        (problem,) = (entry for entry in report["findings"] if entry["severity"] == "critical")
         assert problem["id"] == "slots.names"
         assert problem["seen"] == "no hash tag: bull:mails"
-        asked = json.loads(sturdis("advise", "--json", "--seconds", "1", url(server)).stdout)
-        assert asked["load"]["queues"] == 1
+        advice = json.loads(sturdis("advise", "--json", "--seconds", "1", url(server)).stdout)
+        assert advice["load"]["queues"] == 1
 
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_queue_is_probed_on_its_own_node(tmp_path):
-    with clustered(tmp_path, EMBEDDED) as (one, other):
-        name = next(f"{{q{n}}}" for n in range(100) if is_here(one, f"{{q{n}}}"))
-        asyncio.run(process_one(one, name))
-        for server in (one, other):
+    with clustered(tmp_path, EMBEDDED) as (owner, other):
+        name = next(f"{{q{n}}}" for n in range(100) if is_here(owner, f"{{q{n}}}"))
+        asyncio.run(process_one(owner, name))
+        for server in (owner, other):
             (verdict,) = probe([name], url(server), seconds=1).queues
             assert verdict.state is State.TAKEN, verdict.why
 
@@ -91,24 +91,26 @@ def test_queue_is_probed_on_its_own_node(tmp_path):
 def test_reports_replicas_and_dead_masters(tmp_path):
     with clustered(tmp_path, EMBEDDED, masters=3, replicas=1) as servers:
         first, second, third, replica = servers
-        _status, found = not_passed(url(replica))
-        assert "role" not in found, "a replica's address stands for the cluster"
+        _status, verdicts = not_passed(url(replica))
+        assert "role" not in verdicts, "a replica's address stands for the cluster"
         checked = json.loads(sturdis("verify", "--json", url(first)).stdout)["checks"]
-        (served,) = (one for one in checked if one["id"] == "slots.served")
+        (served,) = (entry for entry in checked if entry["id"] == "slots.served")
         alone = served["seen"].partition("without a replica: ")[2]
         assert alone.split(", ") == sorted(
-            (f"{LOOPBACK}:{one.port}" for one in (second, third)), key=alone.index
+            (f"{LOOPBACK}:{node.port}" for node in (second, third)), key=alone.index
         )
         third.kill()
         wait_until(lambda: "cluster_state:fail" in str(first.call("CLUSTER", "INFO")), "its loss")
-        _status, found = not_passed("--write", url(first))
-        assert found["slots.served"] == "fail"
-        assert found["bullmq.features"] == "unknown", "the cluster refuses all, whatever it can do"
+        _status, verdicts = not_passed("--write", url(first))
+        assert verdicts["slots.served"] == "fail"
+        assert verdicts["bullmq.features"] == "unknown", (
+            "the cluster refuses all, whatever it can do"
+        )
 
 
-def problems(*words: str) -> tuple[dict, set[tuple[str, str | None]]]:
-    found = json.loads(sturdis("doctor", "--json", *words).stdout)
-    return found, {(one["id"], one["node"]) for one in found["findings"]}
+def problems(*args: str) -> tuple[dict, set[tuple[str, str | None]]]:
+    report = json.loads(sturdis("doctor", "--json", *args).stdout)
+    return report, {(entry["id"], entry["node"]) for entry in report["findings"]}
 
 
 @pytest.mark.slow
@@ -123,26 +125,26 @@ def test_reports_fault_of_another_master_with_its_node(tmp_path):
         named.call("SET", next(f"k{n}" for n in range(100) if is_here(named, f"k{n}")), 1)
 
         report = json.loads(sturdis("verify", "--json", url(named)).stdout)
-        checked = {one["id"]: one for one in report["checks"]}
+        checked = {entry["id"]: entry for entry in report["checks"]}
         assert len(checked) == len(report["checks"])
         assert checked["bullmq.release"]["verdict"] == "warn"
         assert checked["bullmq.release"]["seen"].startswith(f"{node}: BullMQ 6.2.0")
         advice = checked["memory.policy"]["do"]
         assert "is a cache" not in advice, "a master without queues is not a cache of its own"
-        assert all(f"sturdis cli {url(one)} config set" in advice for one in (named, other))
+        assert all(f"sturdis cli {url(master)} config set" in advice for master in (named, other))
         assert (report["coverage"]["nodes_searched"], report["coverage"]["complete"]) == (2, True)
 
-        _found, ids = problems("--target", url(named))
+        _diagnosis, ids = problems("--target", url(named))
         assert {("bullmq.release", node), ("slots.served", None)} <= ids
 
         other.kill()
         _status, verdicts = not_passed(url(named))
         assert (verdicts["slots.reached"], verdicts["ping"]) == ("fail", "unknown")
-        found, ids = problems(url(named))
+        diagnosis, ids = problems(url(named))
         assert ("slots.reached", None) in ids
-        assert (found["coverage"]["nodes"], found["coverage"]["nodes_searched"]) == (2, 1)
-        refused = sturdis("doctor", "--free-memory", "--yes", url(named))
-        assert error_code(refused) == "target.cluster"
+        assert (diagnosis["coverage"]["nodes"], diagnosis["coverage"]["nodes_searched"]) == (2, 1)
+        result = sturdis("doctor", "--free-memory", "--yes", url(named))
+        assert error_code(result) == "target.cluster"
 
 
 @pytest.mark.tier("embedded")
@@ -152,12 +154,12 @@ def test_every_master_is_fixed(tmp_path):
         name = next(f"{{q{n}}}" for n in range(100) if is_here(other, f"{{q{n}}}"))
         fill_with_completed_jobs(other, name)
         freed = json.loads(sturdis("doctor", url(named), "--free-memory", "--yes", "--json").stdout)
-        assert [one["jobs"] > 0 for one in freed["nodes"]] == [False, True]
+        assert [entry["jobs"] > 0 for entry in freed["nodes"]] == [False, True]
         assert other.call("ZCARD", f"bull:{name}:completed") == COMPLETED - freed["jobs"]
 
         other.call("CONFIG", "SET", "appendonly", "no")
         on = json.loads(sturdis("doctor", url(named), "--append-only", "--yes", "--json").stdout)
-        assert [one["changed"] for one in on["nodes"]] == [False, True]
+        assert [entry["changed"] for entry in on["nodes"]] == [False, True]
         assert other.info("persistence")["aof_enabled"] == "1"
 
         healed = sturdis("doctor", url(named), "--heal", "--yes")

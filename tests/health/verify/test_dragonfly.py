@@ -47,9 +47,9 @@ BY_NATURE = {
 @pytest.mark.tier("proc")
 def test_startup_flags_decide_bullmq_compatibility(tmp_path, mode, more):
     with dragonfly.standing_in(tmp_path, mode) as url:
-        status, found = not_passed("--write", url)
+        status, verdicts = not_passed("--write", url)
     assert status == 1
-    assert found == BY_NATURE | more
+    assert verdicts == BY_NATURE | more
 
 
 @pytest.mark.slow
@@ -58,7 +58,7 @@ def test_reports_queues_that_need_a_hash_tag(tmp_path):
         for name in ("mails", "{sms}"):
             sturdis("cli", "--target", url, "hset", f"bull:{name}:meta", "version", "bullmq:6.7.0")
         checked = json.loads(sturdis("verify", "--json", url).stdout)["checks"]
-    (names,) = (one for one in checked if one["id"] == "slots.names")
+    (names,) = (finding for finding in checked if finding["id"] == "slots.names")
     assert names["verdict"] == "fail"
     assert names["seen"] == "no hash tag: bull:mails"
 
@@ -66,30 +66,30 @@ def test_reports_queues_that_need_a_hash_tag(tmp_path):
 @pytest.mark.slow
 def test_missing_aof_is_the_worst_finding(tmp_path):
     with dragonfly.standing_in(tmp_path) as url:
-        found = json.loads(sturdis("doctor", "--json", url).stdout)
-    (only,) = found["findings"]
+        report = json.loads(sturdis("doctor", "--json", url).stdout)
+    (only,) = report["findings"]
     assert only["id"] == "persistence.appendonly"
     assert f"snapshot_cron setting is {dragonfly.CRON}" in only["seen"]
-    advice = " ".join(one["do"] for one in found["findings"])
+    advice = " ".join(finding["do"] for finding in report["findings"])
     assert "config set" not in advice
     assert "bgrewriteaof" not in advice
 
 
 @pytest.mark.slow
 def test_advises_a_snapshot_schedule_if_missing(tmp_path):
-    with dragonfly.standing_in(tmp_path) as url, Link(address.parse(url)) as link:
-        link.call("CONFIG", "SET", "snapshot_cron", "")
-        link.call("CONFIG", "SET", "dbfilename", "dump-{timestamp}")
+    with dragonfly.standing_in(tmp_path) as url, Link(address.parse(url)) as conn:
+        conn.call("CONFIG", "SET", "snapshot_cron", "")
+        conn.call("CONFIG", "SET", "dbfilename", "dump-{timestamp}")
         (only,) = json.loads(sturdis("doctor", "--json", url).stdout)["findings"]
         assert "or the disk will fill up" in only["do"]
         type_line(commands_in(only["do"])[0])
-        assert link.call("CONFIG", "GET", "snapshot_cron")[1] == b"* * * * *"
+        assert conn.call("CONFIG", "GET", "snapshot_cron")[1] == b"* * * * *"
 
 
 def test_advise_works_on_dragonfly(tmp_path):
     with dragonfly.standing_in(tmp_path) as url:
-        asked = json.loads(sturdis("advise", "--json", "--seconds", "1", url).stdout)
-    unknown = {one["name"] for one in asked["rooms"] if one["times"] is None}
+        report = json.loads(sturdis("advise", "--json", "--seconds", "1", url).stdout)
+    unknown = {resource["name"] for resource in report["rooms"] if resource["times"] is None}
     assert unknown == {"disk", "restart"}
 
 
@@ -97,21 +97,21 @@ def test_advise_works_on_dragonfly(tmp_path):
 def test_full_memory_and_a_failed_snapshot_are_found_without_a_write(tmp_path):
     with (
         dragonfly.with_backend(tmp_path / "data", dragonfly.UNDECLARED) as (url, backend),
-        Link(address.parse(url)) as link,
+        Link(address.parse(url)) as conn,
     ):
         shutil.rmtree(tmp_path / "data")
-        link.call_all([("SAVE",), ("CONFIG", "SET", "maxmemory", 100_000)])
+        conn.call_all([("SAVE",), ("CONFIG", "SET", "maxmemory", 100_000)])
         verdicts = not_passed(url)[1]
-        found = json.loads(sturdis("doctor", "--json", url).stdout)["findings"]
+        findings = json.loads(sturdis("doctor", "--json", url).stdout)["findings"]
         assert backend.info("persistence")["rdb_changes_since_last_save"] == "0"
     assert (verdicts["memory.used"], verdicts["persistence.snapshots"]) == ("fail", "fail")
-    seen = {one["id"]: one["seen"] for one in found}
+    seen = {finding["id"]: finding["seen"] for finding in findings}
     assert "memory.used" in seen
     assert "Not a directory" in seen["persistence.snapshots"]
 
 
 def test_emulated_cluster_mode_is_one_server(tmp_path):
-    with dragonfly.standing_in(tmp_path) as url, Link(address.parse(f"{url}/2")) as link:
+    with dragonfly.standing_in(tmp_path) as url, Link(address.parse(f"{url}/2")) as conn:
         assert at_address(url).kind == "single"
-        assert not Masters(link).is_cluster
-        assert b" db=2 " in link.call("CLIENT", "LIST", "ID", link.call("CLIENT", "ID"))
+        assert not Masters(conn).is_cluster
+        assert b" db=2 " in conn.call("CLIENT", "LIST", "ID", conn.call("CLIENT", "ID"))

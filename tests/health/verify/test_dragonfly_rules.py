@@ -39,8 +39,8 @@ def facts(**fields):
     ],
 )
 def test_judges_dragonfly_facts(fields, check, verdict):
-    found = checks.check(Spec(), facts(**fields)).findings
-    assert [one.verdict for one in found if one.check == check] == [verdict]
+    findings = checks.check(Spec(), facts(**fields)).findings
+    assert [finding.verdict for finding in findings if finding.check == check] == [verdict]
 
 
 @pytest.mark.parametrize(
@@ -53,8 +53,8 @@ def test_judges_dragonfly_facts(fields, check, verdict):
 )
 def test_advises_bind_only_when_known_to_be_missing(listening, verdict, advises_bind):
     machine = replace(HEALTHY.machine, listening=listening)
-    found = checks.check(Spec(), replace(facts(), machine=machine, password_required=False))
-    (access,) = (one for one in found.findings if one.check == "access")
+    report = checks.check(Spec(), replace(facts(), machine=machine, password_required=False))
+    (access,) = (finding for finding in report.findings if finding.check == "access")
     assert (access.verdict, "--bind" in access.do) == (verdict, advises_bind)
 
 
@@ -73,12 +73,14 @@ def test_parses_process_cpu_time_with_unpadded_microseconds():
 @pytest.mark.parametrize(("cores", "times"), [(0.1, 8), (0.4, None), (1.6, 1)])
 def test_two_thread_headroom_is_given_only_when_unambiguous(cores, times):
     load = load_of(seconds=10, used_cpu_user=f"{10 + round(10 * cores)}.0")
-    (found,) = (one for one in room.rooms(facts(), load, 60) if one.name == "processor")
-    assert found.times == pytest.approx(times)
+    (headroom,) = (
+        resource for resource in room.rooms(facts(), load, 60) if resource.name == "processor"
+    )
+    assert headroom.times == pytest.approx(times)
 
 
 def test_blocked_time_is_not_load():
     waits = "calls=1000,usec=50000000"
     load = load_of(used_cpu_user="10.0", cmdstat_bzpopmin=waits, cmdstat_evalsha=waits)
-    assert load.in_scripts == 0
+    assert load.script_time_share == 0
     assert tuning.tips(Spec(), facts(), load) == ()

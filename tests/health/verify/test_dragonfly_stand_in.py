@@ -28,11 +28,11 @@ def exchanges(transcript):
     for exchange in re.split(r"(?m)^> ", transcript)[1:]:
         lines = exchange.splitlines()
         length = 2 if lines[0].startswith(("eval #!", "eval --!")) else 1
-        typed, printed = "\n".join(lines[:length]), "\n".join(lines[length:])
-        script = re.fullmatch(r"eval (.*?) (\d(?: \S+)*)", typed, re.DOTALL)
-        words = ["eval", script[1], *script[2].split()] if script else typed.split()
-        if not typed.startswith(NOT_IMITATED):
-            yield typed, words, printed
+        command_line, printed = "\n".join(lines[:length]), "\n".join(lines[length:])
+        script = re.fullmatch(r"eval (.*?) (\d(?: \S+)*)", command_line, re.DOTALL)
+        args = ["eval", script[1], *script[2].split()] if script else command_line.split()
+        if not command_line.startswith(NOT_IMITATED):
+            yield command_line, args, printed
 
 
 def plain(printed):
@@ -45,27 +45,30 @@ def test_commands_get_the_recorded_replies_also_with_full_memory(tmp_path):
     usual, full = recorded("replies").replace("/data", str(tmp_path)).split("-- memory is full\n")
     with (
         dragonfly.standing_in(tmp_path, dragonfly.UNDECLARED) as url,
-        Link(address.parse(url)) as link,
+        Link(address.parse(url)) as conn,
     ):
-        link.call("ZADD", "bull:mails:failed", 1, 1)
-        link.call("HSET", "bull:mails:61", "data", "{}")
-        link.call("LPUSH", "bull:mails:wait", 60, 61)
+        conn.call("ZADD", "bull:mails:failed", 1, 1)
+        conn.call("HSET", "bull:mails:61", "data", "{}")
+        conn.call("LPUSH", "bull:mails:wait", 60, 61)
         for transcript in (usual, full):
-            asked = [*exchanges(transcript)]
-            got = {typed: plain(for_people(link.call(*words))) for typed, words, _it in asked}
-            assert got == {typed: plain(printed) for typed, _words, printed in asked}
-            link.call("CONFIG", "SET", "maxmemory", 1)
-        assert link.call("INCR", "bull:mails:id") == 1
-        assert link.call("EVAL", "return type(redis.acl_check_cmd)", 0) == b"nil"
+            entries = [*exchanges(transcript)]
+            got = {
+                command_line: plain(for_people(conn.call(*args)))
+                for command_line, args, _it in entries
+            }
+            assert got == {command_line: plain(printed) for command_line, _args, printed in entries}
+            conn.call("CONFIG", "SET", "maxmemory", 1)
+        assert conn.call("INCR", "bull:mails:id") == 1
+        assert conn.call("EVAL", "return type(redis.acl_check_cmd)", 0) == b"nil"
 
 
 @pytest.mark.parametrize(
     ("mode", "file"), [(dragonfly.UNDECLARED, "info-render"), (dragonfly.EMULATED, "info-emulated")]
 )
 def test_info_and_client_list_have_the_recorded_fields(tmp_path, mode, file):
-    with dragonfly.standing_in(tmp_path, mode) as url, Link(address.parse(url)) as link:
-        everything, bare = (sections(text(link.call("INFO", *more))) for more in (["all"], []))
-        own = replies.parts(text(link.call("CLIENT", "LIST")).splitlines()[-1], between=" ")
+    with dragonfly.standing_in(tmp_path, mode) as url, Link(address.parse(url)) as conn:
+        everything, bare = (sections(text(conn.call("INFO", *more))) for more in (["all"], []))
+        own = replies.parts(text(conn.call("CLIENT", "LIST")).splitlines()[-1], between=" ")
     real = sections(recorded(file))
     del real["Commandstats"], everything["Commandstats"]
     assert {title: [*fields] for title, fields in everything.items()} == {
@@ -78,10 +81,10 @@ def test_info_and_client_list_have_the_recorded_fields(tmp_path, mode, file):
 
 
 def test_a_failed_snapshot_leaves_the_status_ok(tmp_path):
-    with dragonfly.standing_in(tmp_path / "data") as url, Link(address.parse(url)) as link:
+    with dragonfly.standing_in(tmp_path / "data") as url, Link(address.parse(url)) as conn:
         shutil.rmtree(tmp_path / "data")
-        assert isinstance(link.call("SAVE"), ErrorReply)
-        got = replies.parse(text(link.call("INFO", "persistence")))
+        assert isinstance(conn.call("SAVE"), ErrorReply)
+        got = replies.parse(text(conn.call("INFO", "persistence")))
     real = replies.parse(recorded("info-persistence-failed"))
     assert [*got] == [*real]
     for name in ("last_error", "rdb_last_bgsave_status"):
@@ -98,5 +101,5 @@ def test_a_failed_snapshot_leaves_the_status_ok(tmp_path):
 )
 def test_its_flags_decide_which_keys_a_script_may_use(tmp_path, mode, allowed):
     look = ("EVAL", "return redis.call('EXISTS', ARGV[1])", 1, "{a}:1")
-    with dragonfly.standing_in(tmp_path, mode) as url, Link(address.parse(url)) as link:
-        assert [key for key in ("{a}:1", "{a}:2", "b") if link.call(*look, key) == 0] == allowed
+    with dragonfly.standing_in(tmp_path, mode) as url, Link(address.parse(url)) as conn:
+        assert [key for key in ("{a}:1", "{a}:2", "b") if conn.call(*look, key) == 0] == allowed

@@ -35,8 +35,10 @@ def deployed(folder, text, environment):
     path = folder / "sturdis.yaml"
     path.write_text(f"access: {{passwordSecret: auth}}\n{text}")
     file = load_spec_file(path)
-    wanted = objects.place(file.deployment(environment).spec).wanted
-    (live,) = (copy.deepcopy(one) for one in wanted if one["kind"] == "StatefulSet")
+    manifests = objects.place(file.get_deployment(environment).spec).wanted
+    (live,) = (
+        copy.deepcopy(manifest) for manifest in manifests if manifest["kind"] == "StatefulSet"
+    )
     live["spec"]["replicas"] = 0  # drift that is no matter of the environment
     return file, live
 
@@ -74,12 +76,12 @@ def test_doctor_advises_commands_for_the_deployed_environment(tmp_path):
     live["metadata"].setdefault("annotations", {})[TRACKING_ID] = "redis:apps"
     live["spec"]["replicas"] = 1
     with holding([live], tmp_path) as kubeconfig:
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-m", "sturdis", "doctor", "--context", "there", "--json"],
             cwd=tmp_path, env=os.environ | {"KUBECONFIG": str(kubeconfig)},
             capture_output=True, text=True, check=False,
         )  # fmt: skip
-    assert done.returncode == 1, done.stdout + done.stderr
-    (found,) = json.loads(done.stdout)["findings"]
-    assert found["id"] == "pod.waiting"
-    assert "--env prod" in found["do"]
+    assert result.returncode == 1, result.stdout + result.stderr
+    (finding,) = json.loads(result.stdout)["findings"]
+    assert finding["id"] == "pod.waiting"
+    assert "--env prod" in finding["do"]

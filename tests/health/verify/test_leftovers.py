@@ -40,9 +40,9 @@ class FreezingProxy(TcpProxy):
 
 
 def keys(server: Server) -> set[bytes]:
-    found = server.call("KEYS", "*")
-    assert isinstance(found, tuple)
-    return {key for key in found if isinstance(key, bytes)}
+    reply = server.call("KEYS", "*")
+    assert isinstance(reply, tuple)
+    return {key for key in reply if isinstance(key, bytes)}
 
 
 def url(server: Server) -> str:
@@ -106,9 +106,9 @@ def leftovers(server: Server, client: object, age: int, runs: int) -> list[str]:
     now = server.call("TIME")
     assert isinstance(now, tuple)
     assert isinstance(now[0], bytes)
-    found = {str(uuid4()): f"{client} {int(now[0]) - age}" for _run in range(runs)}
-    keys = [f"{mark(uuid)}:probe:wait" for uuid in found]
-    server.call("HSET", REGISTER, *(word for run in found.items() for word in run))
+    entries = {str(uuid4()): f"{client} {int(now[0]) - age}" for _run in range(runs)}
+    keys = [f"{mark(uuid)}:probe:wait" for uuid in entries]
+    server.call("HSET", REGISTER, *(word for run in entries.items() for word in run))
     server.call("MSET", *(word for key in keys for word in (key, "x")))
     return keys
 
@@ -141,8 +141,8 @@ def test_many_leftovers_are_removed_over_several_runs(tmp_path):
 def test_tolerates_register_key_of_the_wrong_type(tmp_path):
     with start_server(tmp_path) as server:
         server.call("SET", REGISTER, "mine")
-        answer = sturdis("verify", "-v", "--write", url(server))
-        assert "pass[bullmq.job]" in answer.stdout
+        result = sturdis("verify", "-v", "--write", url(server))
+        assert "pass[bullmq.job]" in result.stdout
         assert keys(server) == {REGISTER.encode()}
 
 
@@ -153,11 +153,11 @@ def test_checks_run_when_the_register_is_denied(tmp_path, command):
     rules = ("on", "nopass", "~*", "&*", "+@all", f"-{command}")
     with start_server(tmp_path, "--user", "looker", *rules) as server:
         environ = {**os.environ, "REDISCLI_AUTH": "any"}
-        answer = sturdis(
+        result = sturdis(
             "verify", "--write", url(server).replace("//", "//looker@"), "--json", env=environ
         )
-        found = {one["id"]: one["verdict"] for one in json.loads(answer.stdout)["checks"]}
-        assert found["roundtrip"] == "pass"
+        verdicts = {check["id"]: check["verdict"] for check in json.loads(result.stdout)["checks"]}
+        assert verdicts["roundtrip"] == "pass"
         assert keys(server) <= {REGISTER.encode()}
         sturdis("verify", "--write", url(server))
         assert keys(server) == set()
@@ -172,16 +172,16 @@ def test_a_read_only_run_sends_nothing_that_writes(server, tmp_path):
         leftover(running, 10**9, RUN_SECONDS + 1)
         before = keys(running)
         running.call("CONFIG", "RESETSTAT")
-        answer = sturdis("verify", url(running), "--read-only", "--json")
+        result = sturdis("verify", url(running), "--read-only", "--json")
         assert not used(running) & writing(running)
         assert not {name for name in used(running) if name.startswith(("eval", "fcall"))}
         assert keys(running) == before
-    report = json.loads(answer.stdout)
-    skipped = [one for one in report["checks"] if one["seen"] == NOT_TRIED.reason]
-    assert {one["id"] for one in skipped} >= {"roundtrip", "bullmq.job"}
-    assert {one["verdict"] for one in skipped} == {"n/a"}
-    assert all("--write" in one["do"] for one in skipped)
-    assert any(one["verdict"] == "pass" for one in report["checks"])
+    report = json.loads(result.stdout)
+    skipped = [check for check in report["checks"] if check["seen"] == NOT_TRIED.reason]
+    assert {check["id"] for check in skipped} >= {"roundtrip", "bullmq.job"}
+    assert {check["verdict"] for check in skipped} == {"n/a"}
+    assert all("--write" in check["do"] for check in skipped)
+    assert any(check["verdict"] == "pass" for check in report["checks"])
 
 
 def used(server: Server) -> set[str]:

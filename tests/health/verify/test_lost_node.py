@@ -44,8 +44,8 @@ def test_passes_if_longhorn_deletes_pods_of_stateful_sets(value):
 def test_advised_policy_includes_the_current_one(value, advised):
     finding = judged(setting(value))
     assert finding.verdict is Verdict.FAIL
-    for words in ("-n storage patch", f'"value": "{advised}"', "the whole cluster"):
-        assert words in finding.do
+    for phrase in ("-n storage patch", f'"value": "{advised}"', "the whole cluster"):
+        assert phrase in finding.do
 
 
 @pytest.mark.parametrize("policy", [Unseen("forbidden"), NotVisible("no Longhorn")])

@@ -32,8 +32,8 @@ DECLINED = {
 
 
 @contextlib.contextmanager
-def provider(port, declined, shown):
-    """Stand in for a provider's proxy, which sends `declined` for CONFIG of all but `shown`."""
+def provider(port, declined, visible_settings):
+    """Stand in for a provider's proxy, which sends `declined` for CONFIG of all but `visible_settings`."""
 
     class Proxy(socketserver.BaseRequestHandler):
         def handle(self):
@@ -42,9 +42,9 @@ def provider(port, declined, shown):
                 threading.Thread(target=self.answer, args=(real,), daemon=True).start()
                 while data := self.request.recv(65536):
                     reader.feed(data)
-                    while words := reader.gets():
-                        is_hidden = words[0] == b"CONFIG" and words[-1] not in shown
-                        real.sendall(packed(declined if is_hidden else words))
+                    while args := reader.gets():
+                        is_hidden = args[0] == b"CONFIG" and args[-1] not in visible_settings
+                        real.sendall(packed(declined if is_hidden else args))
                 real.shutdown(socket.SHUT_RDWR)
 
         def answer(self, real):
@@ -72,26 +72,28 @@ def server(tmp_path_factory):
 @pytest.mark.parametrize("way", DECLINED)
 def test_finds_policy_for_any_config_get_error(server, way, shown):
     with provider(server.port, DECLINED[way], shown) as url:
-        found = {one.check: one for one in verify(url).findings}
-    policy = found["memory.policy"]
+        findings = {finding.check: finding for finding in verify(url).findings}
+    policy = findings["memory.policy"]
     assert (policy.verdict, policy.seen) == (Verdict.FAIL, "maxmemory-policy volatile-lru")
     for check in ("memory.maxmemory", "persistence.appendonly", "clients"):
-        assert found[check].verdict is Verdict.PASS
-    assert found["persistence.appendfsync"].verdict is Verdict.UNKNOWN
-    assert not [one.do for one in found.values() if "config set" in one.do]
+        assert findings[check].verdict is Verdict.PASS
+    assert findings["persistence.appendfsync"].verdict is Verdict.UNKNOWN
+    assert not [finding.do for finding in findings.values() if "config set" in finding.do]
 
 
 @pytest.mark.slow
 def test_timed_out_search_gives_no_verdict_on_cache_or_queues(tmp_path):
-    with start_server(tmp_path, "--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru") as at:
-        at.call("EVAL", "for i = 1, 100000 do redis.call('SET', 'cache:' .. i, 'v') end", 0)
-        address = Address(LOOPBACK, at.port)
+    with start_server(
+        tmp_path, "--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"
+    ) as server:
+        server.call("EVAL", "for i = 1, 100000 do redis.call('SET', 'cache:' .. i, 'v') end", 0)
+        address = Address(LOOPBACK, server.port)
         target = RedisTarget(address, read_only=True, has_spec=False, search_seconds=0)
         report = checks.check(Spec(), target.observe())
-        with Link(address) as link:
-            search = observe_queues.search(link, seconds=0)
-    found = {one.check: one for one in report.findings}
+        with Link(address) as conn:
+            search = observe_queues.search(conn, seconds=0)
+    findings = {finding.check: finding for finding in report.findings}
     assert report.coverage.keys_searched < report.coverage.keys == 100_000
-    assert found["bullmq.release"].verdict is Verdict.UNKNOWN
-    assert "BullMQ queue" not in found["memory.policy"].seen
+    assert findings["bullmq.release"].verdict is Verdict.UNKNOWN
+    assert "BullMQ queue" not in findings["memory.policy"].seen
     assert "of 100,000 keys" in observe_queues.left_out(search.databases, (), search.coverage)

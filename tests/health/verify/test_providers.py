@@ -47,7 +47,7 @@ with_server = pytest.mark.tier("embedded")
 @pytest.mark.pure
 def test_a_provider_is_recognised_by_its_host_names():
     assert {key: providers.of_host(host).key for key, host in HOSTS.items()} == {
-        one.key: one.key for one in providers.PROVIDERS if one.hosts
+        provider.key: provider.key for provider in providers.PROVIDERS if provider.hosts
     }
     for host in ("redis", "red-cache", "upstash.io.example.org", "notupstash.io", "10.0.0.3"):
         assert providers.of_host(host) is None
@@ -68,7 +68,7 @@ def test_a_provider_is_recognised_by_info_unless_more_is_known():
 @pytest.mark.pure
 def test_the_manual_has_a_row_for_each_provider():
     rows = re.findall(r"(?m)^\| (.+?) \(`([a-z-]+)`\) \|", (ROOT / "docs/managed.md").read_text())
-    assert rows == [(one.name, one.key) for one in providers.PROVIDERS]
+    assert rows == [(provider.name, provider.key) for provider in providers.PROVIDERS]
 
 
 def add_jobs(server, queue, completed, waiting=0):
@@ -100,7 +100,7 @@ def server(tmp_path_factory):
 def observed(proxy, key, *, writes=False):
     address = Address(LOOPBACK, proxy.server_address[1], provider=key)
     facts = RedisTarget(address, read_only=not writes, has_spec=False).observe()
-    return {one.check: one for one in checks.check(Spec(), facts).findings}
+    return {finding.check: finding for finding in checks.check(Spec(), facts).findings}
 
 
 def of(key):
@@ -128,13 +128,13 @@ UNSEEN = {
 @pytest.mark.parametrize("key", providers.BY_KEY)
 def test_a_well_configured_server_fails_no_check(server, key):
     with standing_in(key, server.port) as proxy:
-        found = observed(proxy, key, writes=True)
-    assert not [one for one in found.values() if one.verdict is Verdict.FAIL]
-    unknown = {check for check, one in found.items() if one.verdict is Verdict.UNKNOWN}
+        findings = observed(proxy, key, writes=True)
+    assert not [finding for finding in findings.values() if finding.verdict is Verdict.FAIL]
+    unknown = {check for check, finding in findings.items() if finding.verdict is Verdict.UNKNOWN}
     assert unknown == UNSEEN.get(key, set())
     for check in ("bullmq.features", "bullmq.job", "bullmq.retention", "bullmq.events"):
-        assert found[check].verdict is Verdict.PASS
-    assert not [check for check in unknown if "cli info" in found[check].do]
+        assert findings[check].verdict is Verdict.PASS
+    assert not [check for check in unknown if "cli info" in findings[check].do]
     assert not server.call("KEYS", "*sturdis*")
 
 
@@ -142,14 +142,14 @@ def test_a_well_configured_server_fails_no_check(server, key):
 def test_fields_that_upstash_never_reports_do_not_make_checks_unknown(server):
     with standing_in("upstash", server.port) as proxy:
         report = verify(proxy.url)
-    found = {finding.check: finding for finding in report.findings}
+    findings = {finding.check: finding for finding in report.findings}
     assert report.exit_status == 0
     assert not [finding for finding in report.findings if "cli info" in finding.do]
     for check in ("role", "replicas"):
-        assert found[check].verdict is Verdict.NOT_APPLICABLE
-        assert found[check].seen == "Upstash does not report role"
-    assert found["clients"].verdict is Verdict.PASS
-    assert found["clients"].seen.endswith("The provider does not report rejected connections")
+        assert findings[check].verdict is Verdict.NOT_APPLICABLE
+        assert findings[check].seen == "Upstash does not report role"
+    assert findings["clients"].verdict is Verdict.PASS
+    assert findings["clients"].seen.endswith("The provider does not report rejected connections")
 
 
 @with_server
@@ -164,38 +164,44 @@ def test_fields_that_upstash_usually_omits_are_used_if_present(server):
 @pytest.mark.slow
 @with_server
 def test_doctor_exits_0_when_unseen_checks_are_accepted(server):
-    def examined(key):
+    def run_doctor(key):
         with standing_in(key, server.port) as proxy:
             # The other four runs on this server look like clients that reconnect.
             accepted = ("--ignore", "unseen.*", "--ignore", "clients.churn")
-            answer = sturdis("doctor", proxy.url, *accepted, env=of(key))
-        return answer.returncode and answer.stdout
+            result = sturdis("doctor", proxy.url, *accepted, env=of(key))
+        return result.returncode and result.stdout
 
     keys = ("elasticache-serverless", "elasticache", "memorystore", "upstash", "heroku")
     with ThreadPoolExecutor(len(keys)) as pool:
-        assert [*pool.map(examined, keys)] == [0] * len(keys)
+        assert [*pool.map(run_doctor, keys)] == [0] * len(keys)
 
 
 @pytest.mark.slow
 @with_server
-@pytest.mark.parametrize("key", [one.key for one in providers.PROVIDERS if not one.is_container])
+@pytest.mark.parametrize(
+    "key", [provider.key for provider in providers.PROVIDERS if not provider.is_container]
+)
 def test_advice_fits_the_provider(server, key):
     provider = providers.BY_KEY[key]
     with standing_in(key, server.port) as proxy:
         proxy.info |= {"maxmemory_policy": "volatile-lru", "aof_enabled": "0"}
         proxy.info |= {"connected_slaves": "0", "maxclients": "1"}
-        found = observed(proxy, key)
-    assert f"\n{provider.no_eviction}\n".lower() in f"\n{found['memory.policy'].do}\n".lower()
-    assert found["clients"].verdict is Verdict.FAIL
-    durability = found["persistence.appendonly"]
+        findings = observed(proxy, key)
+    assert f"\n{provider.no_eviction}\n".lower() in f"\n{findings['memory.policy'].do}\n".lower()
+    assert findings["clients"].verdict is Verdict.FAIL
+    durability = findings["persistence.appendonly"]
     if provider.persistence == "built in":
         assert durability.verdict is Verdict.NOT_APPLICABLE
     else:
         assert durability.verdict is Verdict.FAIL
-        assert provider.more_durable.lower() in durability.do.lower().split("\n")
-    advice = "\n".join(one.do for one in found.values())
-    for words in ("redis.conf", "appendonly yes", *(f"cli {one}" for one in provider.refuses)):
-        assert words not in advice
+        assert provider.persistence_advice.lower() in durability.do.lower().split("\n")
+    advice = "\n".join(finding.do for finding in findings.values())
+    for phrase in (
+        "redis.conf",
+        "appendonly yes",
+        *(f"cli {command}" for command in provider.refuses),
+    ):
+        assert phrase not in advice
 
 
 @with_server
@@ -211,7 +217,7 @@ def test_provider_container_keeps_settings_in_its_start_command(tmp_path):
 def test_elasticache_is_recognised_through_a_tunnel_and_keeps_its_release(server):
     with standing_in("elasticache", server.port) as proxy:
         report = verify(proxy.url)
-    version = next(one for one in report.findings if one.check == "server.version")
+    version = next(finding for finding in report.findings if finding.check == "server.version")
     assert version.seen.startswith("ElastiCache reports redis 7.1.0")
     assert report.exit_status == 0
 
@@ -222,10 +228,10 @@ def test_a_used_up_quota_is_a_critical_finding(server, left):
     with refusing(server.port) as proxy:
         proxy.answers_only = left
         url = proxy.url if left else proxy.url.replace("//", "//:secret@")  # AUTH is refused too
-        (found,) = doctor(url).found
+        (finding,) = doctor(url).found
         (check,) = verify(url).findings
         listed = sturdis("queues", url)
-    assert (found.id, found.severity, found.seen) == ("quota", Severity.CRITICAL, NO_QUOTA)
+    assert (finding.id, finding.severity, finding.seen) == ("quota", Severity.CRITICAL, NO_QUOTA)
     assert (check.check, check.verdict) == ("quota", Verdict.FAIL)
     assert error_code(listed) == "target.quota"
 
@@ -246,13 +252,13 @@ def test_billed_run_announces_its_cost_and_stays_below_it(tmp_path):
         sent = {}
         for verb in ("verify", "doctor", "queues", "queues check", "queues export", "queues clean"):
             proxy.commands.clear()
-            words = {"queues export": ("-o", "jobs"), "queues clean": ("--keep", "1m", "--yes")}
-            answer = sturdis(*verb.split(), proxy.url, *words.get(verb, ()), cwd=tmp_path)
-            (said,) = re.findall(
-                r"Upstash may bill .* about ([\d,]+) commands, plus", answer.stderr
+            args = {"queues export": ("-o", "jobs"), "queues clean": ("--keep", "1m", "--yes")}
+            result = sturdis(*verb.split(), proxy.url, *args.get(verb, ()), cwd=tmp_path)
+            (estimate,) = re.findall(
+                r"Upstash may bill .* about ([\d,]+) commands, plus", result.stderr
             )
             sent[verb] = len(proxy.commands)
-            assert sent[verb] <= int(said.replace(",", "")) + cost.COSTS[verb].per_queue, verb
+            assert sent[verb] <= int(estimate.replace(",", "")) + cost.COSTS[verb].per_queue, verb
         add_jobs(own, "mails", completed=600)
         proxy.info, proxy.commands = {}, []
         assert "may bill" not in sturdis("verify", proxy.url).stderr
@@ -270,14 +276,14 @@ def test_verbs_work_without_memory_client_or_keyless_scripts(tmp_path):
     ):
         proxy.wants_keys = other.wants_keys = True
         add_jobs(old, "mails", completed=5, waiting=3)
-        for words in (
+        for args in (
             "queues", "queues show mails", "queues memory", "queues check", "queues repair --yes",
             "queues find mails", "queues export -o jobs", "queues pause mails",
             "queues resume mails", "queues remove mails 8 --yes", "queues restore jobs --yes",
             "queues clean --keep 1m --yes", "connect", "advise --seconds 1",
         ):  # fmt: skip
-            answer = sturdis(*words.split(), "--target", proxy.url, cwd=tmp_path)
-            assert answer.returncode == 0, f"{words}\n{answer.stdout}{answer.stderr}"
+            result = sturdis(*args.split(), "--target", proxy.url, cwd=tmp_path)
+            assert result.returncode == 0, f"{args}\n{result.stdout}{result.stderr}"
         assert old.call("ZCARD", "bull:mails:completed") == 0
         moved = sturdis("migrate", "--from", proxy.url, "--to", other.url, "--copy", "--yes")
         assert moved.returncode == 0, moved.stdout + moved.stderr
@@ -289,11 +295,11 @@ def test_verbs_work_without_memory_client_or_keyless_scripts(tmp_path):
 def test_restore_counts_clients_without_client_list(tmp_path):
     with start_server(tmp_path) as own, refusing(own.port, "client") as proxy:
         address = Address(LOOPBACK, proxy.server_address[1])
-        with Link(address) as link:
-            live.require_unused(link, address)
-            with Link(address), pytest.raises(TargetError) as refusal:
-                live.require_unused(link, address)
-    assert refusal.value.code == "target.in_use"
+        with Link(address) as conn:
+            live.require_unused(conn, address)
+            with Link(address), pytest.raises(TargetError) as exc_info:
+                live.require_unused(conn, address)
+    assert exc_info.value.code == "target.in_use"
 
 
 @with_server
@@ -308,7 +314,7 @@ def test_sizes_are_estimated_where_memory_usage_is_refused(tmp_path):
                 ("XADD", "stream", "*", "event", value),
             ])  # fmt: skip
         keys = ["string", "hash", "missing", "list", "set", "zset", "stream"]
-        with Link(Address(LOOPBACK, proxy.server_address[1])) as link:
-            estimated = fallbacks.key_sizes(link, keys)
-        with Link(Address(LOOPBACK, own.port)) as link:
-            assert estimated == pytest.approx(fallbacks.key_sizes(link, keys, 0), rel=0.35)
+        with Link(Address(LOOPBACK, proxy.server_address[1])) as conn:
+            estimated = fallbacks.key_sizes(conn, keys)
+        with Link(Address(LOOPBACK, own.port)) as conn:
+            assert estimated == pytest.approx(fallbacks.key_sizes(conn, keys, 0), rel=0.35)

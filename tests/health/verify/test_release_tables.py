@@ -21,7 +21,7 @@ RELEASES = [
     for major in range(first, 11)
     for minor in range(13)
     for patch in range(26)
-    if patch == 0 or Release(product, (major, minor, 0)).known
+    if patch == 0 or Release(product, (major, minor, 0)).is_known
 ]
 
 
@@ -35,7 +35,7 @@ def judged(release):
 
 def advised(release):
     """Return every release that the findings tell the user to run."""
-    advice = " ".join(found.do for found in judged(release) if found.verdict is not Verdict.PASS)
+    advice = " ".join(result.do for result in judged(release) if result.verdict is not Verdict.PASS)
     return {servers.release_of(*named) for named in re.findall(r"switch to (\w+) ([\d.]+)", advice)}
 
 
@@ -46,9 +46,11 @@ def test_the_tested_releases_are_exactly_those_of_the_matrix():
 
 def test_the_tables_name_only_known_lines():
     named = [(item.product, line) for item in servers.VULNERABILITIES for line in item.fixed]
-    named += [(product, one[:2]) for product, all_ in servers.RECOMMENDED.items() for one in all_]
+    named += [
+        (product, version[:2]) for product, all_ in servers.RECOMMENDED.items() for version in all_
+    ]
     named += [(product, line) for product, lines in servers.TESTED.items() for line in lines]
-    assert all(Release(product, (*line, 0)).known for product, line in named)
+    assert all(Release(product, (*line, 0)).is_known for product, line in named)
 
 
 @pytest.mark.parametrize("release", ["redis 5.0.14", "redis 6.0.20", "redis 7.1.0", "valkey 8.2.0"])
@@ -86,8 +88,8 @@ def test_advises_a_single_compatible_upgrade():
 def test_every_recommended_release_that_sturdis_can_start_passes():
     for product, versions in servers.RECOMMENDED.items():
         for release in (Release(product, version) for version in versions):
-            verdicts = {found.verdict for found in judged(release)}
-            assert verdicts == {Verdict.PASS} or release.too_old, release
+            verdicts = {result.verdict for result in judged(release)}
+            assert verdicts == {Verdict.PASS} or release.is_too_old, release
 
 
 @pytest.mark.parametrize("image", IMAGES.values())
@@ -95,7 +97,7 @@ def test_default_image_passes_and_is_labelled_tested_correctly(image):
     release = servers.server_of(image).release
     version, defects = judged(release)
     assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
-    assert ("is not tested with it" in version.seen) == (not release.tested)
+    assert ("is not tested with it" in version.seen) == (not release.is_tested)
 
 
 @pytest.mark.parametrize(

@@ -18,10 +18,10 @@ from tests.support.servers import LOOPBACK, PATIENCE, start_server
 CHECK = "persistence.restart"
 
 
-def finding(answer: subprocess.CompletedProcess[str]) -> dict[str, str]:
-    found: dict[str, str]
-    (found,) = (one for one in json.loads(answer.stdout)["checks"] if one["id"] == CHECK)
-    return found
+def finding(result: subprocess.CompletedProcess[str]) -> dict[str, str]:
+    check: dict[str, str]
+    (check,) = (entry for entry in json.loads(result.stdout)["checks"] if entry["id"] == CHECK)
+    return check
 
 
 @pytest.mark.slow
@@ -30,11 +30,11 @@ def test_up_keeps_data_across_a_restart(server):
     with running("--ephemeral", "--server", server) as up:
         up.cli("set", "mine", "1")
         before = up.info("server")["run_id"]
-        answer = sturdis("verify", "--restart", "--yes", "--json")
-        assert answer.returncode == 0
-        assert finding(answer)["verdict"] == "pass"
-        assert "down for" in finding(answer)["seen"]
-        assert "SHUTDOWN" in answer.stderr, "the plan"
+        result = sturdis("verify", "--restart", "--yes", "--json")
+        assert result.returncode == 0
+        assert finding(result)["verdict"] == "pass"
+        assert "down for" in finding(result)["seen"]
+        assert "SHUTDOWN" in result.stderr, "the plan"
         assert up.info("server")["run_id"] != before
         assert (up.cli("keys", "*"), up.cli("get", "mine")) == ("mine", "1")
 
@@ -56,10 +56,10 @@ def test_aof_damaged_before_the_restart_loses_nothing(tmp_path):
 def test_restart_requires_confirmation():
     with running("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
-        answer = sturdis("verify", "--restart")
-        assert (answer.returncode, answer.stdout) == (2, "")
-        told = answer.stderr[answer.stderr.index("error[") :]
-        assert error_code(subprocess.CompletedProcess([], 2, "", told)) == "usage.not_agreed"
+        result = sturdis("verify", "--restart")
+        assert (result.returncode, result.stdout) == (2, "")
+        error_text = result.stderr[result.stderr.index("error[") :]
+        assert error_code(subprocess.CompletedProcess([], 2, "", error_text)) == "usage.not_agreed"
         assert up.info("server")["run_id"] == before
 
 
@@ -75,11 +75,11 @@ def test_prompts_on_a_terminal(says, status, restarted):
             stdin=follower, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         )  # fmt: skip
         os.write(leader, f"{says}\n".encode())
-        _printed, asked = process.communicate()
+        _printed, prompt = process.communicate()
         os.close(leader)
         os.close(follower)  # Last, because macOS can otherwise wait until the echo is read.
         assert process.returncode == status
-        assert "Restart it?" in asked
+        assert "Restart it?" in prompt
         assert (up.info("server")["run_id"] != before) == restarted
 
 
@@ -88,19 +88,19 @@ def test_refuses_restart_that_would_lose_data():
     with running("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
         up.cli("config", "set", "appendonly", "no")
-        answer = sturdis("verify", "--restart", "--yes", "--json")
-        assert answer.returncode == 1
-        assert finding(answer)["verdict"] == "unknown"
-        assert "persistence.appendonly" in finding(answer)["seen"]
+        result = sturdis("verify", "--restart", "--yes", "--json")
+        assert result.returncode == 1
+        assert finding(result)["verdict"] == "unknown"
+        assert "persistence.appendonly" in finding(result)["seen"]
         assert up.info("server")["run_id"] == before
 
 
 @pytest.mark.tier("embedded")
 def test_unsupervised_server_is_not_restarted(tmp_path):
     with start_server(tmp_path, "--appendonly", "yes") as server:
-        answer = sturdis("verify", "--restart", "--json", f"redis://127.0.0.1:{server.port}")
-        assert finding(answer)["verdict"] == "n/a"
-        assert "SHUTDOWN" not in answer.stderr
+        result = sturdis("verify", "--restart", "--json", f"redis://127.0.0.1:{server.port}")
+        assert finding(result)["verdict"] == "n/a"
+        assert "SHUTDOWN" not in result.stderr
         assert server.process.poll() is None
 
 

@@ -45,7 +45,7 @@ def evicting(policy: str, maxmemory: str = INFO["maxmemory"]) -> ServerFacts:
 
 
 def report_on(facts: ServerFacts, *ignored: str) -> ServerReport:
-    return checks.check(Spec(), facts).accepting(ignore.parse(ignored))
+    return checks.check(Spec(), facts).apply_ignore_rules(ignore.parse(ignored))
 
 
 def shown(report: ServerReport, *, verbose: bool = False) -> list[str]:

@@ -28,9 +28,9 @@ def deployed(tmp_path_factory):
 def findings(deployed: Deployment, verb: str, at: str) -> dict[str, dict[str, str]]:
     """Return what a verb finds about the sentinels, by check."""
     env = {**deployed.environ, "REDISCLI_AUTH": deployed.password}
-    answer = json.loads(sturdis(verb, "--json", at, env=env).stdout)
-    listed = answer["checks" if verb == "verify" else "findings"]
-    return {one["id"]: one for one in listed if one["id"].startswith("sentinel.")}
+    report = json.loads(sturdis(verb, "--json", at, env=env).stdout)
+    entries = report["checks" if verb == "verify" else "findings"]
+    return {finding["id"]: finding for finding in entries if finding["id"].startswith("sentinel.")}
 
 
 @contextmanager
@@ -46,11 +46,11 @@ def frozen(deployed: Deployment, at: Address) -> Iterator[None]:
 @pytest.mark.slow
 def test_healthy_deployment_passes_at_any_member_address(deployed):
     sentinel = str(deployed.sentinels.addresses[1])
-    for at in (deployed.up.url, sentinel):
-        found = findings(deployed, "verify", at)
-        assert {one["verdict"] for one in found.values()} == {"pass"}
-        assert len(found) == 4
-        assert f"127.0.0.1:{deployed.master.port}" in found["sentinel.master"]["seen"]
+    for address in (deployed.up.url, sentinel):
+        results = findings(deployed, "verify", address)
+        assert {finding["verdict"] for finding in results.values()} == {"pass"}
+        assert len(results) == 4
+        assert f"127.0.0.1:{deployed.master.port}" in results["sentinel.master"]["seen"]
     assert findings(deployed, "doctor", sentinel) == {}
 
 
@@ -83,9 +83,9 @@ def test_reports_disconnected_sentinel(deployed):
     lost = deployed.sentinels.addresses[0]
     with frozen(deployed, lost):
         for verb in ("verify", "doctor"):
-            found = findings(deployed, verb, deployed.up.url)
-            assert "2 of 3" in found["sentinel.quorum"]["seen"]
-            assert str(lost) in found["sentinel.quorum"]["seen"]
+            results = findings(deployed, verb, deployed.up.url)
+            assert "2 of 3" in results["sentinel.quorum"]["seen"]
+            assert str(lost) in results["sentinel.quorum"]["seen"]
 
 
 @pytest.mark.slow
@@ -97,6 +97,6 @@ def test_isolated_sentinels_fail(deployed):
             lambda: "NOQUORUM" in deployed.call(*ckquorum, at=deployed.with_password(last)),
             "the last sentinel misses the others",
         )
-        at = str(last)
-        assert findings(deployed, "verify", at)["sentinel.quorum"]["verdict"] == "fail"
-        assert "0 of 3" in findings(deployed, "doctor", at)["sentinel.quorum"]["seen"]
+        address = str(last)
+        assert findings(deployed, "verify", address)["sentinel.quorum"]["verdict"] == "fail"
+        assert "0 of 3" in findings(deployed, "doctor", address)["sentinel.quorum"]["seen"]

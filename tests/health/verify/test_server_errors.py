@@ -43,17 +43,17 @@ def server(tmp_path) -> Iterator[Server]:
 
 
 def only_critical(found: Diagnoses) -> Diagnosis:
-    (one,) = (
-        one
-        for one in found.found
-        if one.severity is Severity.CRITICAL and one.id not in OF_THE_SETUP
+    (finding,) = (
+        finding
+        for finding in found.found
+        if finding.severity is Severity.CRITICAL and finding.id not in OF_THE_SETUP
     )
-    return one
+    return finding
 
 
 def type_command(advice: str, words: str) -> str:
     """Type the command of the advice that has these words."""
-    (command,) = (found for found in commands_in(advice) if words in found)
+    (command,) = (candidate for candidate in commands_in(advice) if words in candidate)
     return type_line(command)
 
 
@@ -61,11 +61,11 @@ def assert_jobs_flow(url: str) -> None:
     """One more job is accepted, and it and all earlier ones run exactly once."""
 
     async def work() -> list[int]:
-        ran: list[int] = []
+        processed_ids: list[int] = []
         done = asyncio.Event()
 
         async def process(job, _token):
-            ran.append(int(job.id))
+            processed_ids.append(int(job.id))
             if int(job.id) > JOBS:
                 done.set()
 
@@ -73,7 +73,7 @@ def assert_jobs_flow(url: str) -> None:
         worker = Worker("mails", process, {"connection": url})
         await asyncio.wait_for(done.wait(), PATIENCE)
         await worker.close(force=True)
-        return ran
+        return processed_ids
 
     assert asyncio.run(work())[:-1] == [*range(1, JOBS + 1)]
 
@@ -104,8 +104,8 @@ def repeating(action: Callable[[], object]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def busy(server: Server, script: str) -> Iterator[None]:
-    with Link(Address(LOOPBACK, server.port)) as link:
-        link.send(("EVAL", f"{script} while true do end", 0))
+    with Link(Address(LOOPBACK, server.port)) as conn:
+        conn.send(("EVAL", f"{script} while true do end", 0))
         wait_until(lambda: text(server.call("PING")).startswith("BUSY"), "BUSY")
         yield
 
@@ -113,11 +113,11 @@ def busy(server: Server, script: str) -> Iterator[None]:
 @pytest.mark.slow
 def test_a_script_that_only_reads_is_killed(server):
     with busy(server, ""):
-        found = examined(server)
-        shown = sturdis("verify", url_of(server), "--write").stdout
-        assert (len(found.found), found.unseen) == (1, ())
-        assert re.findall(r"(?m)^\w+\[(.*)\]", shown) == ["ping"]
-        type_command(only_critical(found).do, "script kill")
+        report = examined(server)
+        output = sturdis("verify", url_of(server), "--write").stdout
+        assert (len(report.found), report.unseen) == (1, ())
+        assert re.findall(r"(?m)^\w+\[(.*)\]", output) == ["ping"]
+        type_command(only_critical(report).do, "script kill")
     wait_until(lambda: server.call("PING") == b"PONG", "PONG")
     assert_jobs_flow(url_of(server))
 
@@ -125,15 +125,15 @@ def test_a_script_that_only_reads_is_killed(server):
 @pytest.mark.slow
 def test_stopping_a_writing_script_loses_only_its_writes(server, tmp_path):
     with busy(server, "redis.call('del', 'bull:mails:wait')"):
-        do = only_critical(examined(server)).do
-        with pytest.raises(subprocess.CalledProcessError) as refused:
-            type_command(do, "script kill")
-        assert "UNKILLABLE" in refused.value.stdout
-        assert "Without an append-only file, it also loses ALL JOBS" in do
-        type_command(do, "shutdown nosave")
+        advice = only_critical(examined(server)).do
+        with pytest.raises(subprocess.CalledProcessError) as exc_info:
+            type_command(advice, "script kill")
+        assert "UNKILLABLE" in exc_info.value.stdout
+        assert "Without an append-only file, it also loses ALL JOBS" in advice
+        type_command(advice, "shutdown nosave")
         server.process.wait()
-    with start_server(tmp_path / "data", *SETTINGS) as again:
-        assert_jobs_flow(url_of(again))
+    with start_server(tmp_path / "data", *SETTINGS) as restarted:
+        assert_jobs_flow(url_of(restarted))
 
 
 def fail_snapshot(server: Server) -> None:
@@ -149,13 +149,13 @@ def test_advice_fixes_a_failed_snapshot(server, tmp_path, cure):
     in_the_way.mkdir()
     fail_snapshot(server)
     with repeating(lambda: server.call("SET", "a", "b")):
-        found = only_critical(examined(server))
-    assert found.what == "writes are refused: the last snapshot failed"
-    assert str(tmp_path / "data") in found.seen
-    assert "MISCONF errors in" in found.seen
+        finding = only_critical(examined(server))
+    assert finding.what == "writes are refused: the last snapshot failed"
+    assert str(tmp_path / "data") in finding.seen
+    assert "MISCONF errors in" in finding.seen
     if cure == " bgsave":
         in_the_way.rmdir()
-    type_command(found.do, cure)
+    type_command(finding.do, cure)
     wait_until(lambda: server.call("PING") == b"PONG", "PONG")
     assert_jobs_flow(url_of(server))
 
@@ -170,13 +170,15 @@ def test_jobs_are_moved_off_a_server_whose_folder_was_deleted(tmp_path):
         shutil.rmtree(tmp_path / "old")
         fail_snapshot(old)
         result = examined(old)
-        critical = [one for one in result.found if one.severity is Severity.CRITICAL]
-        (problem,) = problems.grouped([one for one in critical if one.id not in OF_THE_SETUP])
-        deleted, found = problem.findings
-        assert (deleted.id, found.id) == ("persistence.folder", "ping")
-        assert "no longer exists" in found.seen
-        type_command(found.do, "stop-writes")
-        type_command(found.do.replace("ADDRESS", f"{url_of(new)} --yes"), "migrate")
+        critical = [finding for finding in result.found if finding.severity is Severity.CRITICAL]
+        (problem,) = problems.grouped(
+            [finding for finding in critical if finding.id not in OF_THE_SETUP]
+        )
+        deleted, ping_finding = problem.findings
+        assert (deleted.id, ping_finding.id) == ("persistence.folder", "ping")
+        assert "no longer exists" in ping_finding.seen
+        type_command(ping_finding.do, "stop-writes")
+        type_command(ping_finding.do.replace("ADDRESS", f"{url_of(new)} --yes"), "migrate")
         assert_jobs_flow(url_of(new))
 
 
@@ -189,10 +191,10 @@ def test_orphaned_replica_is_promoted_unless_a_sentinel_monitors_it(server, serv
         server.call("REPLICAOF", LOOPBACK, ports.free_port())
         assert "replicaof" not in sturdis("verify", url_of(server)).stdout.lower()
     with repeating(lambda: server.call("SET", "a", "b")):
-        found = only_critical(examined(server))
-    assert found.id == "role"
-    assert "two masters" in found.do
-    type_command(found.do, "replicaof no one")
+        finding = only_critical(examined(server))
+    assert finding.id == "role"
+    assert "two masters" in finding.do
+    type_command(finding.do, "replicaof no one")
     assert_jobs_flow(url_of(server))
 
 
@@ -200,8 +202,8 @@ def test_orphaned_replica_is_promoted_unless_a_sentinel_monitors_it(server, serv
 def test_advice_fixes_min_replicas_on_a_lone_server(server):
     server.call("CONFIG", "SET", "min-replicas-to-write", 1)
     with repeating(lambda: server.call("SET", "a", "b")):
-        found = only_critical(examined(server))
-    type_command(found.do, "config set")
+        finding = only_critical(examined(server))
+    type_command(finding.do, "config set")
     assert_jobs_flow(url_of(server))
 
 
@@ -214,22 +216,22 @@ def test_cluster_without_slots_gets_no_advice_to_start_masters(tmp_path):
 def test_maxclients_is_a_critical_finding(server):
     with Link(Address(LOOPBACK, server.port)) as application:
         application.call("CONFIG", "SET", "maxclients", 1)
-        answer = sturdis("doctor", url_of(server), "--json")
+        result = sturdis("doctor", url_of(server), "--json")
         assert "its connection limit (maxclients)" in sturdis("verify", url_of(server)).stderr
         application.call("CONFIG", "SET", "maxclients", 100)
-    (found,) = json.loads(answer.stdout)["findings"]
-    assert (answer.returncode, found["id"], found["severity"]) == (1, "clients", "critical")
+    (finding,) = json.loads(result.stdout)["findings"]
+    assert (result.returncode, finding["id"], finding["severity"]) == (1, "clients", "critical")
     assert_jobs_flow(url_of(server))
 
 
 @pytest.mark.slow
 def test_advice_unpauses_writes(server):
     server.call("CLIENT", "PAUSE", 3_600_000, "WRITE")
-    found = only_critical(examined(server))
-    shown = sturdis("verify", url_of(server), "--write").stdout
-    assert re.findall(r"(?m)^(?:fail|unknown)\[(.*)\]", shown) == ["roundtrip"]
-    assert found.id == "writes.paused"
-    type_command(found.do, "client unpause")
+    finding = only_critical(examined(server))
+    output = sturdis("verify", url_of(server), "--write").stdout
+    assert re.findall(r"(?m)^(?:fail|unknown)\[(.*)\]", output) == ["roundtrip"]
+    assert finding.id == "writes.paused"
+    type_command(finding.do, "client unpause")
     assert_jobs_flow(url_of(server))
 
 
@@ -253,9 +255,9 @@ def test_reports_wrong_password_without_showing_it(server):
     for _ in range(3):
         with pytest.raises(AccessError):
             Link(swapped)
-    found = examined(server)
-    assert "WRONGPASS: 3 failed logins" in told(found, "clients.denied").seen
-    assert "s3cret" not in repr(found)
+    report = examined(server)
+    assert "WRONGPASS: 3 failed logins" in told(report, "clients.denied").seen
+    assert "s3cret" not in repr(report)
 
 
 @pytest.mark.slow
@@ -292,10 +294,10 @@ def test_advice_works_in_a_container(tmp_path):
         earlier.call("SET", "from", "another time")
     with start_server(folder, before=own_processes) as server:
         asyncio.run(add(url_of(server), JOBS))
-        do = told(run.doctor(url_of(server)), "persistence.appendonly").do
-        type_line(commands_in(do)[0])
-        type_command(do, "bgsave")
-        type_command(do, "config set")
+        advice = told(run.doctor(url_of(server)), "persistence.appendonly").do
+        type_line(commands_in(advice)[0])
+        type_command(advice, "bgsave")
+        type_command(advice, "config set")
 
         def is_complete() -> bool:
             info = server.info("persistence")
@@ -303,8 +305,8 @@ def test_advice_works_in_a_container(tmp_path):
 
         wait_until(is_complete, "the first rewrite")
         assert "`--appendonly yes`" in sturdis("verify", url_of(server)).stdout
-    with start_server(folder, "--appendonly", "yes") as again:
-        assert_jobs_flow(url_of(again))
+    with start_server(folder, "--appendonly", "yes") as restarted:
+        assert_jobs_flow(url_of(restarted))
     with start_server(
         folder, "--appendonly", "yes", "--appenddirname", "appendonlydir.copy"
     ) as old:

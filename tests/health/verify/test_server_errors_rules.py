@@ -37,8 +37,8 @@ MANAGED = NotVisible("CONFIG GET is refused")
     ],
 )
 def test_only_a_replica_without_master_and_sentinels_is_promoted(fields, known, is_promoted):
-    do = finding(replace(informed(**ORPHAN | fields), **known), "role").do
-    assert ("replicaof no one" in do) is is_promoted
+    advice = finding(replace(informed(**ORPHAN | fields), **known), "role").do
+    assert ("replicaof no one" in advice) is is_promoted
 
 
 @pytest.mark.parametrize(
@@ -55,20 +55,20 @@ def test_only_a_replica_without_master_and_sentinels_is_promoted(fields, known, 
 def test_one_error_has_one_finding_with_advice(facts, error, cause):
     refusing = replace(facts, round_trip=Refused(error), job=Refused(error.partition(" ")[2]))
     findings = checks.check(Spec(), refusing).findings
-    assert [one.check for one in findings if one.do and not is_repeat(one)] == [cause]
+    assert [result.check for result in findings if result.do and not is_repeat(result)] == [cause]
     assert finding(refusing, "bullmq.job").do == f"see {cause}"
 
 
 def test_a_function_is_killed_by_its_own_command():
     busy = Pinged("BUSY Redis is busy running a script. You can only call FUNCTION KILL or", 1)
-    do = finding(replace(HEALTHY, ping=busy), "ping").do
-    assert commands_in(do)[0] == "sturdis cli function kill"
+    advice = finding(replace(HEALTHY, ping=busy), "ping").do
+    assert commands_in(advice)[0] == "sturdis cli function kill"
 
 
 def test_loading_shows_its_progress():
     loading = informed(loading_loaded_bytes=9, loading_loaded_perc="41.50", loading_eta_seconds=70)
-    found = finding(replace(loading, ping=Pinged("LOADING Redis is loading", 1)), "ping")
-    assert found.seen.endswith("41.50% done, about 70s left")
+    result = finding(replace(loading, ping=Pinged("LOADING Redis is loading", 1)), "ping")
+    assert result.seen.endswith("41.50% done, about 70s left")
 
 
 def test_a_managed_server_is_not_sent_config_set():
@@ -77,9 +77,9 @@ def test_a_managed_server_is_not_sent_config_set():
 
 @pytest.mark.parametrize("folder", ["/etc", "/etc/cron.d", "/var/spool/cron", "/root/.ssh"])
 def test_no_snapshot_is_written_to_a_hijacked_path(folder):
-    do = finding(replace(configured(dir=folder), ping=SNAPSHOT), "ping").do
-    assert "Attackers" in do
-    assert "cli bgsave" not in do
+    advice = finding(replace(configured(dir=folder), ping=SNAPSHOT), "ping").do
+    assert "Attackers" in advice
+    assert "cli bgsave" not in advice
 
 
 @pytest.mark.parametrize(

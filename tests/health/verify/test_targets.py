@@ -41,7 +41,7 @@ def plain(tmp_path: Path) -> Iterator[str]:
 
 @pytest.mark.tier("embedded")
 def test_an_address_is_checked_as_it_is(plain):
-    status, found = not_passed(plain, "--metrics", "http://127.0.0.1:1/metrics")
+    status, results = not_passed(plain, "--metrics", "http://127.0.0.1:1/metrics")
     assert status == 1
     expected = NOT_ASKED | {
         "persistence.appendonly": "fail",
@@ -58,7 +58,7 @@ def test_an_address_is_checked_as_it_is(plain):
         "keys.expiry": "n/a",
         "metrics": "fail",
     }
-    assert found == without_unavailable(expected)
+    assert results == without_unavailable(expected)
 
 
 @pytest.mark.slow
@@ -69,8 +69,8 @@ def test_foreign_server_is_not_written_to_or_compared_with_a_spec(tmp_path):
         url = f"redis://127.0.0.1:{server.port}"
         assert not_passed(url, cwd=tmp_path) == (0, NOT_ASKED | {"metrics": "n/a"})
         assert "cmdstat_set" not in server.info("commandstats")
-        asked = not_passed(url, "--write", "--spec", str(tmp_path / "sturdis.yaml"))
-        assert asked == (
+        with_spec = not_passed(url, "--write", "--spec", str(tmp_path / "sturdis.yaml"))
+        assert with_spec == (
             1, {"metrics": "n/a", "configuration": "warn", "persistence.appendfsync": "fail"}
         )  # fmt: skip
         environ = {**os.environ, "REDIS_URL": url}
@@ -80,15 +80,15 @@ def test_foreign_server_is_not_written_to_or_compared_with_a_spec(tmp_path):
 
 
 def test_rejects_write_together_with_read_only():
-    answer = sturdis("verify", "redis://127.0.0.1:1", "--write", "--read-only")
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
+    result = sturdis("verify", "redis://127.0.0.1:1", "--write", "--read-only")
+    assert (result.returncode, error_code(result)) == (2, "usage")
 
 
 @pytest.mark.tier("embedded")
 def test_reports_aof_enabled_only_at_runtime(plain):
     sturdis("cli", "--target", plain, "config", "set", "appendonly", "yes")
     report = json.loads(sturdis("verify", plain, "--json").stdout)
-    (lasting,) = (one for one in report["checks"] if one["id"] == "persistence.lasting")
+    (lasting,) = (entry for entry in report["checks"] if entry["id"] == "persistence.lasting")
     assert lasting["verdict"] == "warn"
     assert "before the next restart" in lasting["do"] or "aof_rewrite_in_progress" in lasting["do"]
 
@@ -97,15 +97,15 @@ def test_reports_aof_enabled_only_at_runtime(plain):
 def test_managed_server_falls_back_to_info(tmp_path):
     managed = ("--rename-command", "CONFIG", "", "--maxmemory", "200mb")
     with start_server(tmp_path / "well", *managed, "--appendonly", "yes") as server:
-        status, found = not_passed(f"redis://127.0.0.1:{server.port}")
-        hidden = {check for check, verdict in found.items() if verdict != "n/a"}
+        status, results = not_passed(f"redis://127.0.0.1:{server.port}")
+        hidden = {check for check, verdict in results.items() if verdict != "n/a"}
         assert (status, hidden) == (3, {"access", "persistence.appendfsync"})
     evicting = ("--maxmemory-policy", "volatile-lru")
     with start_server(tmp_path / "ill", *managed, *evicting) as server:
-        answer = sturdis("doctor", f"redis://127.0.0.1:{server.port}", "--json")
-    found = {one["id"]: one["do"] for one in json.loads(answer.stdout)["findings"]}
-    assert {"memory.policy", "persistence.appendonly"} <= set(found)
-    assert "config set" not in " ".join(found.values())
+        result = sturdis("doctor", f"redis://127.0.0.1:{server.port}", "--json")
+    results = {entry["id"]: entry["do"] for entry in json.loads(result.stdout)["findings"]}
+    assert {"memory.policy", "persistence.appendonly"} <= set(results)
+    assert "config set" not in " ".join(results.values())
 
 
 CACHE = ("--save", "", "--maxmemory", "8mb", "--maxmemory-policy", "allkeys-lru")
@@ -116,35 +116,35 @@ CACHE = ("--save", "", "--maxmemory", "8mb", "--maxmemory-policy", "allkeys-lru"
 def test_a_full_cache_is_left_alone_until_it_has_a_queue(tmp_path):
     with start_server(tmp_path / "data", *CACHE) as server:
         url = url_of(server)
-        with Link(Address(LOOPBACK, server.port)) as link:
-            link.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(10_000)])
+        with Link(Address(LOOPBACK, server.port)) as conn:
+            conn.call_all([("SET", f"key:{number}", "x" * 1000) for number in range(10_000)])
         assert server.info("stats")["evicted_keys"] != "0"
         report = json.loads(sturdis("verify", url, "--json").stdout)
-        (failed,) = (one for one in report["checks"] if one["verdict"] == "fail")
+        (failed,) = (entry for entry in report["checks"] if entry["verdict"] == "fail")
         assert failed["id"] == "memory.policy"
         assert "config set" not in failed["do"]
         assert ids(examined(server)) == set()
         server.call("CONFIG", "SET", "maxmemory", "64mb")
         faults.fill_a_queue(server)
-        found = examined(server)
-    assert ids(found) >= {"memory.policy", "keys.evicted", "persistence.appendonly"}
-    assert "any restart loses all data" in told(found, "persistence.appendonly").seen
+        diagnosis = examined(server)
+    assert ids(diagnosis) >= {"memory.policy", "keys.evicted", "persistence.appendonly"}
+    assert "any restart loses all data" in told(diagnosis, "persistence.appendonly").seen
 
 
 @pytest.mark.tier("embedded")
 def test_metrics_of_another_endpoint_count(plain, tmp_path):
     with running("--ephemeral", "--server", "embedded") as up:
-        _status, found = verdicts(plain, "--metrics", up.ready["metrics"])
-    assert found["metrics"] == "pass"
+        _status, results = verdicts(plain, "--metrics", up.ready["metrics"])
+    assert results["metrics"] == "pass"
 
 
 @pytest.mark.parametrize(
     "url", ["file:///etc/passwd", "http://", "http://[::1", "http://u:s3cr3t@h/"]
 )
 def test_rejects_invalid_metrics_address(url):
-    answer = sturdis("verify", "redis://127.0.0.1:1", "--metrics", url)
-    assert (answer.returncode, error_code(answer)) == (2, "usage.address")
-    assert "s3cr3t" not in answer.stdout + answer.stderr
+    result = sturdis("verify", "redis://127.0.0.1:1", "--metrics", url)
+    assert (result.returncode, error_code(result)) == (2, "usage.address")
+    assert "s3cr3t" not in result.stdout + result.stderr
 
 
 @pytest.mark.slow
@@ -158,9 +158,9 @@ def test_password_from_the_environment_is_never_shown(tmp_path):
             sturdis("verify", url.replace("//", "//:wr0ng@")),
             sturdis("cli", "--target", url, "ping"),
         ]
-        for answer in wrong:
-            assert (answer.returncode, error_code(answer)) == (14, "access.denied")
-            assert "wr0ng" not in answer.stdout + answer.stderr
+        for result in wrong:
+            assert (result.returncode, error_code(result)) == (14, "access.denied")
+            assert "wr0ng" not in result.stdout + result.stderr
         right = sturdis(
             "verify", "-v", "--write", url, env={**os.environ, "REDISCLI_AUTH": "s3cr3t"}
         )
@@ -182,8 +182,8 @@ def test_reads_password_of_a_running_up_from_the_environment():
     with running("--ephemeral", "--server", "embedded") as up:
         up.cli("config", "set", "requirepass", "s3cr3t")
         assert sturdis("verify").returncode == 14
-        status, found = not_passed(env={**os.environ, "REDISCLI_AUTH": "s3cr3t"})
-        assert (status, found) == (1, {"metrics": "fail"}), "whose scrape knows no password"
+        status, results = not_passed(env={**os.environ, "REDISCLI_AUTH": "s3cr3t"})
+        assert (status, results) == (1, {"metrics": "fail"}), "whose scrape knows no password"
 
 
 @pytest.mark.tier("embedded")
@@ -218,28 +218,28 @@ def test_checks_denied_by_acl_are_unknown(tmp_path):
     rules = ("on", "nopass", "~*", "+ping", "+select", "+client|setinfo")
     with start_server(tmp_path, "--user", "looker", *rules) as address:
         url = f"redis://looker@127.0.0.1:{address.port}"
-        status, found = not_passed("--write", url, env={**os.environ, "REDISCLI_AUTH": "any"})
+        status, results = not_passed("--write", url, env={**os.environ, "REDISCLI_AUTH": "any"})
     assert status == 3
-    assert found["roundtrip"] == found["bullmq.job"] == found["role"] == "unknown"
+    assert results["roundtrip"] == results["bullmq.job"] == results["role"] == "unknown"
 
 
 def test_an_address_where_nothing_listens_is_unreachable():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    answer = sturdis("verify", f"redis://127.0.0.1:{port}")
-    assert (answer.returncode, error_code(answer)) == (13, "target.unreachable")
+    result = sturdis("verify", f"redis://127.0.0.1:{port}")
+    assert (result.returncode, error_code(result)) == (13, "target.unreachable")
 
 
 def test_a_host_that_does_not_exist_is_unreachable():
-    answer = sturdis("verify", "redis://no-such-host.invalid")
-    assert (answer.returncode, error_code(answer)) == (13, "target.unreachable")
+    result = sturdis("verify", "redis://no-such-host.invalid")
+    assert (result.returncode, error_code(result)) == (13, "target.unreachable")
 
 
 @pytest.mark.slow
 def test_endpoint_without_replies_is_silent():
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        answer = sturdis("verify", f"redis://127.0.0.1:{listener.getsockname()[1]}")
-    assert (answer.returncode, error_code(answer)) == (13, "target.silent")
+        result = sturdis("verify", f"redis://127.0.0.1:{listener.getsockname()[1]}")
+    assert (result.returncode, error_code(result)) == (13, "target.silent")
 
 
 @pytest.mark.parametrize(
@@ -249,17 +249,17 @@ def test_endpoint_without_replies_is_silent():
 )
 def test_non_redis_endpoint_is_silent(says):
     with speaker(says) as port:
-        answer = sturdis("cli", "--target", f"redis://127.0.0.1:{port}", "ping")
-    assert (answer.returncode, error_code(answer)) in {(13, "target.silent"), (13, "target.lost")}
+        result = sturdis("cli", "--target", f"redis://127.0.0.1:{port}", "ping")
+    assert (result.returncode, error_code(result)) in {(13, "target.silent"), (13, "target.lost")}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("words", ["verify ADDRESS", "cli --target ADDRESS ping"])
 def test_trickling_server_times_out(words):
     with dripper() as port:
-        answer = sturdis(*words.replace("ADDRESS", f"redis://127.0.0.1:{port}").split())
-    assert (answer.returncode, error_code(answer)) == (13, "target.silent")
-    assert "within 5s" in answer.stderr
+        result = sturdis(*words.replace("ADDRESS", f"redis://127.0.0.1:{port}").split())
+    assert (result.returncode, error_code(result)) == (13, "target.silent")
+    assert "within 5s" in result.stderr
 
 
 def test_trickling_metrics_time_out():
@@ -304,11 +304,11 @@ def slow_metrics(scrapes: int) -> Iterator[str]:
 def test_connection_deadline_interrupts_a_pending_reply(tmp_path):
     with start_server(tmp_path) as server:
         address = Address("127.0.0.1", server.port)
-        with Link(address, reply_seconds=None, life_seconds=0.2) as link:
+        with Link(address, reply_seconds=None, life_seconds=0.2) as conn:
             for _again in range(2):
-                with pytest.raises(TargetError) as told:
-                    link.call("BLPOP", "nothing", 0)
-                assert told.value.code == "target.silent"
+                with pytest.raises(TargetError) as exc_info:
+                    conn.call("BLPOP", "nothing", 0)
+                assert exc_info.value.code == "target.silent"
 
 
 @contextlib.contextmanager
@@ -318,10 +318,10 @@ def dripper() -> Iterator[int]:
 
     def drip() -> None:
         with contextlib.suppress(OSError):
-            link, _peer = listener.accept()
-            with link:
+            conn, _peer = listener.accept()
+            with conn:
                 while not done.wait(0.1):
-                    link.sendall(b"+")
+                    conn.sendall(b"+")
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=drip, daemon=True).start()
@@ -336,10 +336,10 @@ def speaker(says: bytes) -> Iterator[int]:
     def speak() -> None:
         with contextlib.suppress(OSError):
             while True:
-                link, _peer = listener.accept()
-                with link:
-                    link.sendall(says)
-                    link.recv(4096)
+                conn, _peer = listener.accept()
+                with conn:
+                    conn.sendall(says)
+                    conn.recv(4096)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=speak, daemon=True).start()
@@ -352,17 +352,17 @@ def test_a_stopped_server_is_silent(tmp_path):
     with start_server(tmp_path) as address:
         os.kill(address.process.pid, signal.SIGSTOP)
         try:
-            answer = sturdis("verify", f"redis://127.0.0.1:{address.port}")
+            result = sturdis("verify", f"redis://127.0.0.1:{address.port}")
         finally:
             os.kill(address.process.pid, signal.SIGCONT)
-    assert (answer.returncode, error_code(answer)) == (13, "target.silent")
+    assert (result.returncode, error_code(result)) == (13, "target.silent")
 
 
 def test_missing_target_gets_a_hint():
-    answer = sturdis("verify")
-    assert (answer.returncode, error_code(answer)) == (13, "target.none")
-    assert "set REDIS_URL" in answer.stderr
-    assert "\n    sturdis verify redis://localhost:6379\n" in answer.stderr
+    result = sturdis("verify")
+    assert (result.returncode, error_code(result)) == (13, "target.none")
+    assert "set REDIS_URL" in result.stderr
+    assert "\n    sturdis verify redis://localhost:6379\n" in result.stderr
 
 
 @pytest.mark.slow
@@ -370,22 +370,22 @@ def test_missing_target_gets_a_hint():
 def test_prefers_the_persistent_up_or_requires_a_target(tmp_path):
     lasting = ("--data", str(tmp_path / "lasting"), "--server", "embedded")
     with (
-        running("--ephemeral", "--server", "embedded") as one,
-        running("--ephemeral", "--server", "embedded") as two,
+        running("--ephemeral", "--server", "embedded") as first,
+        running("--ephemeral", "--server", "embedded") as second,
     ):
-        answer = sturdis("verify")
-        assert (answer.returncode, error_code(answer)) == (13, "target.ambiguous")
-        assert one.url in answer.stderr
-        assert two.url in answer.stderr
-        assert verdicts(two.url)[0] == 0
+        result = sturdis("verify")
+        assert (result.returncode, error_code(result)) == (13, "target.ambiguous")
+        assert first.url in result.stderr
+        assert second.url in result.stderr
+        assert verdicts(second.url)[0] == 0
         with running(*lasting) as meant:
             assert json.loads(sturdis("verify", "--json").stdout)["target"] == meant.url
 
 
 def test_json_carries_errors_as_well():
-    answer = sturdis("verify", "--json")
-    error = json.loads(answer.stdout)["error"]
-    assert (answer.returncode, error["exit"], error["code"]) == (13, 13, "target.none")
+    result = sturdis("verify", "--json")
+    error = json.loads(result.stdout)["error"]
+    assert (result.returncode, error["exit"], error["code"]) == (13, 13, "target.none")
     assert error["what"]
     assert error["why"]
     assert error["do"]

@@ -23,12 +23,14 @@ from tests.support.verdicts import NOT_SHOWN_HERE, not_passed, verdicts
 @pytest.mark.parametrize("server", SERVERS)
 def test_running_up_is_found_and_passes(server):
     with running("--ephemeral", "--server", server) as up:
-        status, found = verdicts()
-    assert (status, len(found)) == (0, USUAL_CHECKS)
+        status, results = verdicts()
+    assert (status, len(results)) == (0, USUAL_CHECKS)
     release = binaries.inspect(up.ready["server_path"]).release
-    assert (found.pop("server.defects") == "warn") == bool(servers.vulnerabilities(release))
-    shown = {verdict for check, verdict in found.items() if check not in NOT_SHOWN_HERE}
-    assert shown == {"pass"}
+    assert (results.pop("server.defects") == "warn") == bool(servers.vulnerabilities(release))
+    visible_verdicts = {
+        verdict for check, verdict in results.items() if check not in NOT_SHOWN_HERE
+    }
+    assert visible_verdicts == {"pass"}
 
 
 @pytest.mark.slow
@@ -57,13 +59,13 @@ def test_leaves_user_data_untouched_and_no_keys_behind(server):
 def test_wrong_setting_fails_one_check_and_advice_fixes_it(setting, value, check, mended_by):
     with running("--ephemeral", "--server", "embedded") as up:
         up.cli("config", "set", setting, value)
-        status, found = not_passed()
+        status, results = not_passed()
         assert status == 1
-        assert {one: verdict for one, verdict in found.items() if verdict != "n/a"} == {
+        assert {check_id: verdict for check_id, verdict in results.items() if verdict != "n/a"} == {
             check: "fail"
         }
         report = json.loads(sturdis("verify", "--json").stdout)
-        do = next(one["do"] for one in report["checks"] if one["id"] == check)
+        do = next(entry["do"] for entry in report["checks"] if entry["id"] == check)
         (command,) = commands_in(do)
         assert command == f"sturdis cli config set {mended_by}"
         assert sturdis(*command.split()[1:]).stdout == "OK\n"
@@ -75,12 +77,12 @@ def test_wrong_setting_fails_one_check_and_advice_fixes_it(setting, value, check
 def test_full_memory_fails_write_checks_and_leaves_nothing():
     with running("--ephemeral", "--server", "embedded") as up:
         up.cli("config", "set", "maxmemory", "1")
-        status, found = not_passed()
-        refused = {"roundtrip": "fail", "bullmq.job": "fail", "bullmq.features": "unknown"}
-        told = {"memory.used": "fail", "configuration": "warn"}
-        assert (status, found) == (1, refused | told)
+        status, results = not_passed()
+        write_verdicts = {"roundtrip": "fail", "bullmq.job": "fail", "bullmq.features": "unknown"}
+        memory_verdicts = {"memory.used": "fail", "configuration": "warn"}
+        assert (status, results) == (1, write_verdicts | memory_verdicts)
         report = json.loads(sturdis("verify", "--json").stdout)
-        seen = {one["id"]: one["seen"] for one in report["checks"]}
+        seen = {entry["id"]: entry["seen"] for entry in report["checks"]}
         assert seen["roundtrip"].startswith("OOM command not allowed")
         assert seen["bullmq.job"].startswith("OOM command not allowed")
         assert up.cli("dbsize") == "0"
@@ -91,9 +93,9 @@ def test_full_memory_fails_write_checks_and_leaves_nothing():
 def test_read_only_server_fails_write_checks():
     with running("--ephemeral", "--server", "embedded") as up:
         up.cli("replicaof", "127.0.0.1", "1")
-        status, found = not_passed()
-        refused = {"roundtrip": "fail", "bullmq.job": "fail", "bullmq.features": "unknown"}
-        assert (status, found) == (1, refused | {"role": "fail"})
+        status, results = not_passed()
+        write_verdicts = {"roundtrip": "fail", "bullmq.job": "fail", "bullmq.features": "unknown"}
+        assert (status, results) == (1, write_verdicts | {"role": "fail"})
 
 
 @pytest.mark.slow
@@ -147,14 +149,18 @@ def test_distinguishes_loading_from_broken(tmp_path):
     # It answers after each 1,024 commands, and needs minutes for all of them.
     slowly = ("--appendonly", "yes", "--key-load-delay", "20")
     with start_server(tmp_path, *slowly, ready="-LOADING") as server:
-        status, found = not_passed(f"redis://127.0.0.1:{server.port}", "--write")
+        status, results = not_passed(f"redis://127.0.0.1:{server.port}", "--write")
     assert status == 1
-    assert (found["ping"], found["roundtrip"], found["bullmq.job"]) == ("fail", "fail", "unknown")
-    assert "persistence.appendonly" not in found
+    assert (results["ping"], results["roundtrip"], results["bullmq.job"]) == (
+        "fail",
+        "fail",
+        "unknown",
+    )
+    assert "persistence.appendonly" not in results
 
 
-def text_of(link: Link) -> bytes:
-    clients = link.call("CLIENT", "LIST")
+def text_of(conn: Link) -> bytes:
+    clients = conn.call("CLIENT", "LIST")
     assert isinstance(clients, bytes)
     return clients
 
@@ -164,8 +170,8 @@ class PausesAtFirstWrite(TcpProxy):
 
     def asks(self, sent: bytes) -> None:
         if b"\r\nHSET\r\n" in sent:
-            with Link(Address("127.0.0.1", self.target)) as link:
-                link.call("CLIENT", "PAUSE", 20_000, "WRITE")
+            with Link(Address("127.0.0.1", self.target)) as conn:
+                conn.call("CLIENT", "PAUSE", 20_000, "WRITE")
 
 
 @pytest.mark.slow
@@ -182,12 +188,12 @@ def test_an_interrupted_verify_leaves_nothing_behind(tmp_path):
             stderr=subprocess.PIPE,
             text=True,
         )
-        with Link(Address("127.0.0.1", up.ready["port"])) as link:
-            wait_until(lambda: b"cmd=hset" in text_of(link), "the write that waits")
+        with Link(Address("127.0.0.1", up.ready["port"])) as conn:
+            wait_until(lambda: b"cmd=hset" in text_of(conn), "the write that waits")
         process.send_signal(signal.SIGINT)
-        _output, told = process.communicate()
+        _output, stderr = process.communicate()
         assert process.returncode == 130
-        assert "Traceback" not in told
+        assert "Traceback" not in stderr
         up.cli("client", "unpause")
         leftovers = up.cli("keys", "sturdis:verify:*").split()
         assert all(0 < int(up.cli("ttl", key)) <= 60 for key in leftovers)

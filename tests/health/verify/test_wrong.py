@@ -118,10 +118,12 @@ def test_known_defect_warns_without_a_guard(tmp_path, program):
 def test_maxmemory_above_host_memory_fails(server):
     memory = int(server.info("memory")["total_system_memory"])
     server.call("CONFIG", "SET", "maxmemory", 2 * memory)
-    found = troubles(server.port, spec=Spec(memory=Memory(limit=4 * memory, maxmemory=2 * memory)))
+    verdicts = troubles(
+        server.port, spec=Spec(memory=Memory(limit=4 * memory, maxmemory=2 * memory))
+    )
     # set to 1 the kernel refuses no fork, whatever there is
     forks = Path("/proc/sys/vm/overcommit_memory").read_text().strip() == "1"
-    assert found == {"memory.room": "fail"} | ({} if forks else {"memory.overcommit": "warn"})
+    assert verdicts == {"memory.room": "fail"} | ({} if forks else {"memory.overcommit": "warn"})
 
 
 @pytest.mark.slow
@@ -153,9 +155,9 @@ def test_reports_rejected_connections(server):
     with Link(Address(LOOPBACK, server.port)) as only:
         wait_until(lambda: str(only.call("CLIENT", "LIST")).count("id=") == 1, "being alone")
         only.call("CONFIG", "SET", "maxclients", 1)
-        with pytest.raises(TargetError) as refused:
+        with pytest.raises(TargetError) as exc_info:
             server.call("PING")
-        assert "max number of clients" in refused.value.why
+        assert "max number of clients" in exc_info.value.why
         only.call("CONFIG", "SET", "maxclients", 100)
     assert troubles(server.port, spec=SPEC) == {"clients": "warn"}
 
@@ -223,9 +225,9 @@ def test_reports_failed_write(tmp_path, program):
             wait_until(
                 lambda: server.info("persistence")["aof_last_write_status"] == "err", "the failure"
             )
-            found = troubles(server.port, spec=SPEC)
-        found.pop("server.defects", None)
-        assert found == {
+            verdicts = troubles(server.port, spec=SPEC)
+        verdicts.pop("server.defects", None)
+        assert verdicts == {
             "ping": "fail",
             "roundtrip": "fail",
             "persistence.write": "fail",
@@ -244,8 +246,8 @@ def test_reports_failed_rewrite(tmp_path):
                 lambda: server.info("persistence")["aof_last_bgrewrite_status"] == "err",
                 "the failure",
             )
-        found = troubles(server.port, spec=SPEC)
-        assert found == {"persistence.rewrite": "fail", "persistence.lasting": "warn"}
+        verdicts = troubles(server.port, spec=SPEC)
+        assert verdicts == {"persistence.rewrite": "fail", "persistence.lasting": "warn"}
 
 
 SLOW_FSYNC = """
@@ -294,14 +296,14 @@ def test_reports_disk_too_full_for_a_rewrite(tmp_path, room, verdict):
         f"sh -c '{sturdis} cli eval \"$FILL\" 0 >&2; {sturdis} verify --json'\n"
     )
     (tmp_path / "disk").mkdir()
-    answer = subprocess.run(
+    result = subprocess.run(
         ["unshare", "--map-root-user", "--mount", "sh", tmp_path / "look", room, tmp_path / "disk"],
         env={**os.environ, "FILL": fill}, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    found = {one["id"]: one["verdict"] for one in json.loads(answer.stdout)["checks"]}
-    assert {check: one for check, one in found.items() if one != "pass"} == {
+    verdicts = {entry["id"]: entry["verdict"] for entry in json.loads(result.stdout)["checks"]}
+    assert {check: actual for check, actual in verdicts.items() if actual != "pass"} == {
         "persistence.disk": verdict
-    }, answer
+    }, result
 
 
 @pytest.mark.slow
@@ -326,8 +328,8 @@ def test_failover_is_not_a_settings_change(tmp_path):
             replica.call("REPLICAOF", "NO", "ONE")
             replica.call_all([("BGREWRITEAOF",)])
             wait_until(is_rewritten, "its append-only file is rewritten")
-            said = sturdis("verify", url_of(replica)).stdout
-            assert "role was changed" in said
-            assert "were changed" not in said
+            output = sturdis("verify", url_of(replica)).stdout
+            assert "role was changed" in output
+            assert "were changed" not in output
             replica.call("CONFIG", "SET", "appendonly", "yes")
             assert "settings were changed" in sturdis("verify", url_of(replica)).stdout

@@ -20,7 +20,7 @@ def parsed(page: str) -> ET.Element:
 
 
 def texts(root: ET.Element, path: str) -> list[str]:
-    return ["".join(one.itertext()).strip() for one in root.iterfind(path)]
+    return ["".join(element.itertext()).strip() for element in root.iterfind(path)]
 
 
 def queue_table(root: ET.Element) -> dict[str, dict[str, str]]:

@@ -26,13 +26,13 @@ WAITING = 2_880
 
 def fill(watcher: Watcher, address: str) -> None:
     """Return a watcher that has found invoices without workers a day of history."""
-    view, chance, step = watcher.view, random.Random(1), STEPS[DAY]  # noqa: S311  no secret
+    view, rng, step = watcher.view, random.Random(1), STEPS[DAY]  # noqa: S311  no secret
     now = view.at
     for ago in range(DAY, -1, -step):
         if RESTARTED < ago <= RESTARTED + 8 * step:
             continue
         load = 0.6 + 0.4 * math.sin(2 * math.pi * (0.45 - ago / DAY))
-        queues = {name: _figures(*usual, load, chance) for name, usual in QUEUES.items()}
+        queues = {name: _figures(*usual, load, rng) for name, usual in QUEUES.items()}
         stopped = max(0, STOPPED - ago)
         if stopped:
             queues["bull:invoices"] = Figures(WAITING * stopped // STOPPED, stopped, 0, 0, step, 0)
@@ -42,8 +42,8 @@ def fill(watcher: Watcher, address: str) -> None:
     ended = Notice("resolved", now - RESTARTED, replace(away, since=now - RESTARTED - 8 * step))
     watcher.history.record(now, {}, None, [ended])
     findings = [
-        replace(one, since=now - STOPPED, do=one.do.replace(address, "redis://redis:6379"))
-        for one in view.findings
+        replace(finding, since=now - STOPPED, do=finding.do.replace(address, "redis://redis:6379"))
+        for finding in view.findings
     ]
     watcher.view = replace(
         view,
@@ -87,8 +87,8 @@ def _activity(now: float) -> dict[str, QueueActivity]:
     }
 
 
-def _figures(rate: int, workers: int, load: float, chance: random.Random) -> Figures:
-    done = int(5 * rate * load * chance.uniform(0.92, 1.08))
-    waiting = int(rate * load**2 * chance.uniform(0.1, 0.2))
-    failed = chance.randint(1, 6) if chance.random() < 0.05 else 0
-    return Figures(waiting, 60 * waiting // rate, done, failed, STEPS[DAY], workers)
+def _figures(rate: int, workers: int, load: float, rng: random.Random) -> Figures:
+    completed = int(5 * rate * load * rng.uniform(0.92, 1.08))
+    waiting = int(rate * load**2 * rng.uniform(0.1, 0.2))
+    failed = rng.randint(1, 6) if rng.random() < 0.05 else 0
+    return Figures(waiting, 60 * waiting // rate, completed, failed, STEPS[DAY], workers)

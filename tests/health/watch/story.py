@@ -39,7 +39,7 @@ class Story:
 
     def __init__(self, *statements, every=MINUTE):
         self.now, self.every = START, every
-        self.tally = Tally(Record.begin(START, START), every)
+        self.tally = Tally(Record.create(START, START), every)
         self.expected = expectations.parse(statements)
         self.waiting, self.delayed, self.added, self.failed = [], 0, 0, 0
         self.worker_age, self.tracked, self.told, self.unusual = HOUR, {}, [], {}
@@ -50,7 +50,9 @@ class Story:
         fields = {name.encode(): text.encode() for name, text in {"event": kind, **fields}.items()}
         event = Event(f"{round(1000 * self.now)}-0", kind, job.encode(), fields)
         self.tally.count([event], {}, room=10_000)
-        self.tally.see_errors({job: self.errors[job] for job in self.tally.unexplained_retries()})
+        self.tally.record_errors(
+            {job: self.errors[job] for job in self.tally.find_jobs_with_unread_errors()}
+        )
 
     def add(self, name="mail", job=None):
         self.added += 1
@@ -85,15 +87,19 @@ class Story:
             self.work()
 
     def schedulers(self, *ids, name=None, period=MINUTE):
-        due = {each.encode(): 1000 * (round(self.now) + period) for each in ids}
+        due = {scheduler_id.encode(): 1000 * (round(self.now) + period) for scheduler_id in ids}
         new = [
             Scheduler(
-                each.encode(), 0, (name or each).encode(), every=1000 * period, has_template=True
+                scheduler_id.encode(),
+                0,
+                (name or scheduler_id).encode(),
+                every=1000 * period,
+                has_template=True,
             )
-            for each in ids
-            if each not in self.tally.record.schedules
+            for scheduler_id in ids
+            if scheduler_id not in self.tally.record.schedules
         ]
-        self.tally.see_schedulers(self.now, due, new, is_all=True)
+        self.tally.update_schedulers(self.now, due, new, is_all=True)
 
     def restart(self):
         self.tally = Tally(formats.decode(formats.encode(self.tally.record), Record), self.every)
@@ -122,7 +128,7 @@ class Story:
                 SEVERITIES.get(name, Severity.SERIOUS),
                 *[name] * 4,
                 since=START,
-            ).about(MAILS)
+            ).with_queue(MAILS)
             for name in of_doctor
         ]
         diagnoses = Diagnoses("", findings, [], coverage=Coverage())
@@ -143,13 +149,13 @@ class Story:
 
     def steadily(self, rounds, jobs=4, end_of=lambda: "completed", error="timed out"):
         """Run jobs at an even pace, and return the notices meanwhile."""
-        told = []
+        notices = []
         for _round in range(rounds):
             for _job in range(jobs):
                 self.now += self.every / jobs
                 self.run(end=end_of(), error=error)
-            told += self.round(after=0)
-        return told
+            notices += self.round(after=0)
+        return notices
 
     def quietly(self, rounds, *of_doctor):
         return [notice for _round in range(rounds) for notice in self.round(*of_doctor)]

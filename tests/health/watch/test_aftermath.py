@@ -23,13 +23,13 @@ FOUND = {"is_found": True}
 
 def ends(name, *rounds):
     """Return the ends of a finding by the number of their round; see `observed` for a round."""
-    finding = Diagnosis(name, Severity.SERIOUS, "trouble", "", "", "").about(MAILS)
-    tracked, told = {}, {}
+    finding = Diagnosis(name, Severity.SERIOUS, "trouble", "", "", "").with_queue(MAILS)
+    tracked, resolutions = {}, {}
     for number, facts in enumerate(rounds, 1):
         seen = observed(60.0 * number, finding, **facts)
         tracked, notices = advance(tracked, seen, seen.diagnoses.found, 1e9)
-        told.update((number, notice) for notice in notices if notice.kind == "resolved")
-    return told
+        resolutions.update((number, notice) for notice in notices if notice.kind == "resolved")
+    return resolutions
 
 
 def observed(at, finding, *, is_found=False, kept=0, waiting=0, stalled=0, **recent):
@@ -50,8 +50,8 @@ def test_failed_jobs_are_counted_with_a_retry_command():
         FOUND | {"kept": 247, "failed": 47, "names": [""]},
     ]
     (end,) = ends("jobs.failing", *outage, {"kept": 247, "completed": 300}, {"kept": 247}).values()
-    assert (end.ending, end.note) == (FAILED_LEFT, "The queue has 247 failed jobs.")
-    assert end.values()["retry"].startswith(
+    assert (end.effective_outcome, end.note) == (FAILED_LEFT, "The queue has 247 failed jobs.")
+    assert end.to_dict()["retry"].startswith(
         "sturdis queues retry bull:mails --signature bug --failed-after 1970-01-01T00:00:29Z "
         "--failed-before 1970-01-01T00:02:01Z    "
     )
@@ -71,13 +71,13 @@ def test_jobs_that_happen_to_fail_during_a_backlog_are_listed_but_not_retried():
 def test_old_failures_do_not_affect_another_resolution():
     quiet = {"kept": 9}
     (end,) = ends("queue.backlog", FOUND | quiet, FOUND | quiet, quiet, quiet).values()
-    assert (end.ending, end.note, end.retry) == ("Resolved", "", "")
+    assert (end.effective_outcome, end.note, end.retry) == ("Resolved", "", "")
 
 
 def test_jobs_that_were_retried_are_not_called_dropped():
     outage = [FOUND | {"kept": 40, "failed": 40}, FOUND | {"kept": 40}]
     (end,) = ends("jobs.failing", *outage, {"completed": 40}, {}).values()
-    assert (end.ending, end.note) == ("Resolved", "")
+    assert (end.effective_outcome, end.note) == ("Resolved", "")
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_jobs_retried_between_rounds_are_not_called_dropped(retried, note):
 def test_removed_failures_are_reported_as_dropped():
     outage = [FOUND | {"failed": 40}, FOUND | {"failed": 2}]
     (end,) = ends("jobs.failing", *outage, {"completed": 9}, {}).values()
-    assert (end.ending, end.retry) == (DROPPED, "")
+    assert (end.effective_outcome, end.retry) == (DROPPED, "")
     assert end.note.startswith("At least 42 failed jobs are not in the queue.")
 
 
@@ -100,13 +100,13 @@ def test_removed_failures_are_reported_as_dropped():
 def test_stalled_jobs_must_be_seen_to_complete(completed, ending):
     stalled = FOUND | {"stalled": 5}
     (end,) = ends("jobs.stalled", stalled, stalled, {"completed": completed}, {}).values()
-    assert end.ending == ending
+    assert end.effective_outcome == ending
 
 
 @pytest.mark.parametrize(("removed", "ending"), [(900, REMOVED), (3, "Resolved")])
 def test_a_backlog_that_was_mostly_removed_is_not_called_resolved(removed, ending):
     (end,) = ends("queue.backlog", FOUND, FOUND, {"removed": removed, "completed": 50}, {}).values()
-    assert (end.ending, end.note) == (
+    assert (end.effective_outcome, end.note) == (
         ending,
         f"A client removed {removed} unfinished jobs during the incident.",
     )

@@ -21,17 +21,17 @@ def test_up_reports_stuck_queue_and_killed_server_and_serves_a_page(tmp_path):
     options = ("--ephemeral", "--watch", "--spec", str(spec))
     with hook() as team, running(*options, STURDIS_NOTIFY=team.url) as up:
 
-        def is_told(finding):
+        def was_notified(finding):
             return finding in [notice["id"] for notice in team.notices]
 
         page = up.next_event("watch")["url"]
         for command in waiting("mails", 1):
             up.cli(*map(str, command))
-        wait_until(lambda: is_told("workers.none"), "the message about the queue")
+        wait_until(lambda: was_notified("workers.none"), "the message about the queue")
         os.kill(up.server_pid, signal.SIGKILL)
-        wait_until(lambda: is_told("server.restarted"), "the message about the restart")
-        with urllib.request.urlopen(page) as answer:
-            assert "mails" in answer.read().decode()
+        wait_until(lambda: was_notified("server.restarted"), "the message about the restart")
+        with urllib.request.urlopen(page) as response:
+            assert "mails" in response.read().decode()
         assert up.stop() == 0
 
 
@@ -40,15 +40,17 @@ def test_with_sentinels_the_name_does_not_depend_on_the_master(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel")
     with running("--ephemeral", "--watch", "--spec", str(spec)) as up:
-        with urllib.request.urlopen(up.next_event("watch")["url"]) as answer:
-            page = answer.read().decode()
+        with urllib.request.urlopen(up.next_event("watch")["url"]) as response:
+            page = response.read().decode()
         assert "the server in " in page
         assert "/server-" not in page
 
 
 def test_an_invalid_url_is_refused_before_a_server_starts(tmp_path):
     os.environ["STURDIS_NOTIFY"] = "no-url-s3cret"
-    done = sturdis("up", "--watch", "--data", str(tmp_path / "data"), "--port", "0", env=os.environ)
-    assert error_code(done) == "usage"
-    assert "s3cret" not in done.stdout + done.stderr
+    result = sturdis(
+        "up", "--watch", "--data", str(tmp_path / "data"), "--port", "0", env=os.environ
+    )
+    assert error_code(result) == "usage"
+    assert "s3cret" not in result.stdout + result.stderr
     assert not (tmp_path / "data").exists()

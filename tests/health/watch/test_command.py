@@ -48,7 +48,7 @@ def test_cron_rounds_respect_silence_and_report_failed_heartbeat(tmp_path):
     ],
 )
 def test_options_that_cannot_work_are_refused(tmp_path, words):
-    done = sturdis("watch", "redis://127.0.0.1:1", "--state", str(tmp_path / "none"), *words)
-    assert error_code(done) == "usage"
-    assert "s3cret" not in done.stderr
+    result = sturdis("watch", "redis://127.0.0.1:1", "--state", str(tmp_path / "none"), *words)
+    assert error_code(result) == "usage"
+    assert "s3cret" not in result.stderr
     assert not (tmp_path / "none").exists()

@@ -44,15 +44,17 @@ def keys_read(link: Link) -> int:
 def test_short_lists_are_read_fully_and_long_ones_cheaply(link):
     fill(link, "mails", 2 * (LONG_LIST - 2))
     link.call("DEL", "bull:mails:completed", "bull:mails:2")  # the job at the far end
-    whole = keys_read(link)
+    full_read_count = keys_read(link)
     report = check(link, OF_A_ROUND)
     assert LONG_LIST == lists.PAGE
     assert not report.partial
-    assert [one.examples for one in report.problems if "job.missing" in one.ids] == [("2",)]
+    assert [problem.examples for problem in report.problems if "job.missing" in problem.ids] == [
+        ("2",)
+    ]
 
     link.call("FLUSHALL")
     fill(link, "mails", 20 * LONG_LIST)
-    assert keys_read(link) < whole
+    assert keys_read(link) < full_read_count
     assert [str(queue) for queue in check(link, OF_A_ROUND).partial] == ["bull:mails"]
     stats = link.call("INFO", "commandstats")
     assert b"cmdstat_zscan:calls=2," in stats  # one page for each of the two checks
@@ -75,7 +77,7 @@ def test_a_round_leaves_no_opener_behind(link, tmp_path):
     """With HTTPS each holds 0.8 MB of certificates, in a cycle with its handlers."""
 
     def openers() -> int:
-        return sum(type(one) is OpenerDirector for one in gc.get_objects())
+        return sum(type(obj) is OpenerDirector for obj in gc.get_objects())
 
     stop = threading.Event()
     gc.collect()
@@ -102,7 +104,7 @@ def test_a_healthy_round_takes_30_commands_and_10_for_each_queue(link, tmp_path)
         for _round in range(5):
             for name in names:
                 run_jobs(link, name, 100)
-            commands.append(watcher.round().commands)
+            commands.append(watcher.run_check().commands)
         assert min(commands) <= 30 + 10 * len(names), commands
         assert {figures.completed for figures in watcher.view.queues.values()} == {100}
 
@@ -122,4 +124,4 @@ def test_cheap_read_matches_full_read_as_keys_change(link):
     for commands in changes:
         link.call_all(commands)
         for _glance in range(KEPT_IN_USE + 2):
-            assert glances.look(link, mails, 0) == queues.look(link, mails)
+            assert glances.read_snapshots(link, mails, 0) == queues.look(link, mails)

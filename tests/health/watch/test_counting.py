@@ -41,7 +41,7 @@ def watching(link, folder, *ignore):
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path):
-    queues, told = ("one-name-removed", "one-name-bull"), {}
+    queues, findings = ("one-name-removed", "one-name-bull"), {}
     command = [tiers.program("node"), SUPPORT / "departures.mjs", str(link.address.port), *queues]
     with (
         subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as app,
@@ -50,23 +50,27 @@ def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path)
         assert app.stdout.readline() == "ready\n"
         print(*(f"break {queue}" for queue in queues), sep="\n", file=app.stdin, flush=True)
 
-        def are_both_told():
+        def are_both_reported():
             stop, rounds = threading.Event(), []
 
             def note(view):
                 rounds.append(view)
-                told.update(
-                    {one.finding.queue: one.finding for one in view.told if one.finding.queue}
+                findings.update(
+                    {
+                        notice.finding.queue: notice.finding
+                        for notice in view.told
+                        if notice.finding.queue
+                    }
                 )
                 if len(rounds) == 3:
                     stop.set()
 
             watcher.run(stop, note)
-            return len(told) == len(queues)
+            return len(findings) == len(queues)
 
-        wait_until(are_both_told, "both queues were told")
-    assert {finding.id for finding in told.values()} == {"jobs.name_failing"}
-    assert all("job password-reset: " in finding.seen for finding in told.values())
+        wait_until(are_both_reported, "both queues were told")
+    assert {finding.id for finding in findings.values()} == {"jobs.name_failing"}
+    assert all("job password-reset: " in finding.seen for finding in findings.values())
 
 
 @pytest.mark.slow
@@ -74,10 +78,10 @@ def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
     idle(link, "mails", 1)
     run_jobs(link, "mails", 5)
     with watching(link, tmp_path) as watcher:
-        watcher.round()
+        watcher.run_check()
     run_jobs(link, "mails", 2, "reset", "failed")
     with watching(link, tmp_path) as watcher:
-        activity = watcher.round().activity["bull:mails"]
+        activity = watcher.run_check().activity["bull:mails"]
         assert (activity.names["mail"].completed, activity.names["reset"].failed) == (5, 2)
         assert (activity.recent.completed, activity.recent.failed, activity.is_complete) == (
             0,
@@ -85,7 +89,7 @@ def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
             True,
         )
         run_jobs(link, "mails", 4000)
-        view = watcher.round()
+        view = watcher.run_check()
     assert not view.activity["bull:mails"].is_complete
     assert view.queues["bull:mails"].completed == 4000
 
@@ -93,9 +97,9 @@ def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
 def test_denied_events_fall_back_to_examining_every_queue(link, tmp_path):
     idle(link, "mails", 1)
     with watching(link, tmp_path) as watcher:
-        watcher.round()
+        watcher.run_check()
         link.call("ACL", "SETUSER", "default", "-xread")
-        view = watcher.round()
+        view = watcher.run_check()
     assert not view.activity["bull:mails"].is_complete
     assert any("the server rejected XREAD" in reason for reason in view.unseen)
 
@@ -105,15 +109,17 @@ def test_quiet_queue_is_examined_when_jobs_wait_and_deletion_is_reported(link, t
     idle(link, "mails", 1)
     with watching(link, tmp_path) as watcher:
 
-        def news():
-            return [notice.finding.id for notice in watcher.round().told if notice.finding.queue]
+        def poll_finding_ids():
+            return [
+                notice.finding.id for notice in watcher.run_check().told if notice.finding.queue
+            ]
 
-        assert news() + news() == []
+        assert poll_finding_ids() + poll_finding_ids() == []
         link.call("DEL", "bull:mails:completed")
         link.call_all(waiting("mails", 20))
-        assert news() + news() == ["workers.none"]
+        assert poll_finding_ids() + poll_finding_ids() == ["workers.none"]
         link.call("DEL", *link.call("KEYS", "bull:mails:*"))
-        assert news() == ["jobs.lost"]
+        assert poll_finding_ids() == ["jobs.lost"]
 
 
 @pytest.mark.slow
@@ -125,10 +131,10 @@ def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
         for name in names:
             idle(links[name], name, 1)
         watcher = stack.enter_context(watching(links[names[0]], tmp_path))
-        watcher.round()
+        watcher.run_check()
         for name in names:
             run_jobs(links[name], name, 7)
-        activity = watcher.round().activity
+        activity = watcher.run_check().activity
     assert len(set(addresses.values())) == 2
     assert [(queue.recent.completed, queue.is_complete) for queue in activity.values()] == [
         (7, True)
@@ -139,16 +145,16 @@ def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
 def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
     idle(link, "mails", 1)
     with watching(link, tmp_path) as watcher:
-        watcher.round()
+        watcher.run_check()
     run_jobs(link, "mails", 60, end="failed")
     run_jobs(link, "mails", 9)
     with watching(link, tmp_path) as watcher:
-        notices = [notice for _round in range(3) for notice in watcher.round().told]
+        notices = [notice for _round in range(3) for notice in watcher.run_check().told]
     problem, end = (notice for notice in notices if notice.finding.queue)
     assert problem.finding.seen.endswith(
         "60 jobs in a row failed after all attempts. 9 jobs have completed since"
     )
-    assert (problem.kind, end.ending) == ("problem", "Over, but jobs may be lost")
+    assert (problem.kind, end.effective_outcome) == ("problem", "Over, but jobs may be lost")
 
 
 @pytest.mark.slow
@@ -163,14 +169,14 @@ def test_a_digest_is_sent_once_a_day_unless_it_is_empty_or_off(
     run_jobs(link, "mails", failed, "reset", "failed")
     run_jobs(link, "mails", 8)
     with watching(link, tmp_path, *ignore) as watcher:
-        assert "digest" not in [notice.kind for notice in watcher.round().told]
+        assert "digest" not in [notice.kind for notice in watcher.run_check().told]
     file = tmp_path / "state/state.json"
     state = json.loads(file.read_text())
     state["digest"]["since"] -= 86_400
     file.write_text(json.dumps(state))
     with watching(link, tmp_path, *ignore) as watcher:
-        told = [notice for _round in range(2) for notice in watcher.round().told]
-    seen = [notice.finding.seen for notice in told if notice.kind == "digest"]
+        notices = [notice for _round in range(2) for notice in watcher.run_check().told]
+    seen = [notice.finding.seen for notice in notices if notice.kind == "digest"]
     assert seen == ["bull:mails: 2 of 10 finished jobs (2 named reset)"] * entries
 
 
@@ -182,16 +188,16 @@ def test_evictions_end_and_are_news_when_they_return(link, tmp_path):
         wait_until(lambda: link.call("DBSIZE") == 0, "the keys are evicted")
         link.call("CONFIG", "SET", "maxmemory", "256mb")
 
-    def told(rounds):
-        notices = [notice for _round in range(rounds) for notice in watcher.round().told]
+    def poll_evictions(rounds):
+        notices = [notice for _round in range(rounds) for notice in watcher.run_check().told]
         return [
-            notice.ending or notice.kind
+            notice.effective_outcome or notice.kind
             for notice in notices
             if notice.finding.id == "keys.evicted"
         ]
 
     with watching(link, tmp_path) as watcher:
         evict()
-        assert told(CALM_ROUNDS + 2) == ["problem", "Over, but jobs may be lost"]
+        assert poll_evictions(CALM_ROUNDS + 2) == ["problem", "Over, but jobs may be lost"]
         evict()
-        assert told(2) == ["problem"]
+        assert poll_evictions(2) == ["problem"]

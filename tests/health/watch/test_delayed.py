@@ -9,12 +9,12 @@ pytestmark = pytest.mark.pure
 
 
 def pile_up(story, rounds, delayed, completed=0):
-    told = []
+    notices = []
     for _round in range(rounds):
         for _job in range(delayed):
             story.add_delayed(10 * HOUR)
-        told += story.steadily(1, completed) if completed else story.round()
-    return told
+        notices += story.steadily(1, completed) if completed else story.round()
+    return notices
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ def test_each_destination_gets_one_message_from_options_files_and_variables(tmp_
         )
         assert sturdis("watch", "--test", "--notify", f"@{file}").returncode == 0
         sturdis("watch", "--test", env=os.environ | {"STURDIS_NOTIFY": plain.url})
-    assert [one["kind"] for one in plain.notices] == ["test", "test"]
+    assert [notice["kind"] for notice in plain.notices] == ["test", "test"]
     assert plain.logins == ["Basic bWU6cEBzcw==", None]
     assert ["] Test: " in json.loads(body)["title"] for body in of_apprise.bodies] == [True]
 
@@ -36,19 +36,19 @@ def test_each_destination_gets_one_message_from_options_files_and_variables(tmp_
 def test_a_refusal_or_a_redirect_is_no_delivery(scheme, status):
     with hook() as receiver:
         receiver.status = status
-        done = sturdis("watch", "--test", "--notify", f"{scheme}://{receiver.place}/s3cret")
-    assert (done.returncode, receiver.beats) == (1, 0)
-    assert f"failed: HTTP status {status}" in done.stdout
-    assert "s3cret" not in done.stdout + done.stderr
+        result = sturdis("watch", "--test", "--notify", f"{scheme}://{receiver.place}/s3cret")
+    assert (result.returncode, receiver.beats) == (1, 0)
+    assert f"failed: HTTP status {status}" in result.stdout
+    assert "s3cret" not in result.stdout + result.stderr
 
 
 @pytest.mark.parametrize(
     "url", ["s3cret", "http://127.0.0.1:x/s3cret", "http:///s3cret", "@s3cret", ""]
 )
 def test_rejects_invalid_url_without_printing_it(url):
-    done = sturdis("watch", "--test", "--notify", url)
-    assert error_code(done) == "usage"
-    assert "s3cret" not in done.stdout + done.stderr
+    result = sturdis("watch", "--test", "--notify", url)
+    assert error_code(result) == "usage"
+    assert "s3cret" not in result.stdout + result.stderr
 
 
 STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen " * 60, "why", "do this")
@@ -173,16 +173,16 @@ def test_teams_gets_blank_lines_and_whole_commands_without_code_style(tmp_path):
 def test_test_message_also_tries_the_heartbeat(answer, status):
     with hook() as check:
         check.answer = answer
-        done = sturdis("watch", "--test", "--heartbeat", check.url)
-    assert (done.returncode, check.beats) == (status, 1)
-    assert ("did not record the ping" in done.stdout) is bool(status)
+        result = sturdis("watch", "--test", "--heartbeat", check.url)
+    assert (result.returncode, check.beats) == (status, 1)
+    assert ("did not record the ping" in result.stdout) is bool(status)
 
 
 def test_a_misspelled_option_is_named_and_its_value_is_not():
-    answer = sturdis("watch", "redis://127.0.0.1:1", "--notfy", "http://127.0.0.1:1/s3cret")
-    assert "--notfy" in answer.stderr.splitlines()[0]
-    assert "did you mean --notify?" in answer.stderr
-    assert "s3cret" not in answer.stderr
+    result = sturdis("watch", "redis://127.0.0.1:1", "--notfy", "http://127.0.0.1:1/s3cret")
+    assert "--notfy" in result.stderr.splitlines()[0]
+    assert "did you mean --notify?" in result.stderr
+    assert "s3cret" not in result.stderr
 
 
 @pytest.mark.slow
@@ -190,10 +190,10 @@ def test_a_misspelled_option_is_named_and_its_value_is_not():
 @pytest.mark.parametrize("seed", range(8))
 def test_no_post_to_discord_exceeds_its_limit_or_cuts_a_command(seed):
     random = Random(seed)  # noqa: S311  no secret
-    words = ["[id]", "a_b", "*", "_x_", "@everyone", "`", "(a)", "~~", "😀", "mails", "\\", "|"]
+    tokens = ["[id]", "a_b", "*", "_x_", "@everyone", "`", "(a)", "~~", "😀", "mails", "\\", "|"]
 
     def text(most_words):
-        return " ".join(random.choices(words, k=random.randint(1, most_words)))
+        return " ".join(random.choices(tokens, k=random.randint(1, most_words)))
 
     command = f"sturdis queues retry mails --name {'n' * random.randint(1, 300)} --signature 1"
     findings = [

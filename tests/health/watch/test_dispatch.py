@@ -23,7 +23,7 @@ pytestmark = pytest.mark.pure
 
 QUEUES = Queue("bull", "mails"), Queue("bull", "hooks")
 DEAD = Diagnosis("schedulers.dead", Severity.CRITICAL, "dead", "seen", "why", "do")
-MAILS, HOOKS = map(DEAD.about, QUEUES)
+MAILS, HOOKS = map(DEAD.with_queue, QUEUES)
 RISK = Diagnosis("memory.maxmemory", Severity.SERIOUS, "no limit", "seen", "why", "do")
 
 
@@ -59,17 +59,19 @@ def watching(path, *destinations, start=0):
         samples = [QueueSamples(QueueSample(queue), QueueSample(queue)) for queue in QUEUES]
 
         def rounds(count, *findings, events=()):
-            told = []
+            sent = []
             for _round in range(count):
-                at, diagnoses = (
+                timestamp, diagnoses = (
                     60.0 * next(minutes),
                     Diagnoses("", findings, [], coverage=Coverage()),
                 )
-                seen = Round(at, at, diagnoses, [ServerActivity(2.0, {}, {}, queues=samples)])
+                seen = Round(
+                    timestamp, timestamp, diagnoses, [ServerActivity(2.0, {}, {}, queues=samples)]
+                )
                 state.findings, notices = advance(state.findings, seen, findings, 1e9)
-                told += dispatcher.enqueue([*events, *notices], seen)
+                sent += dispatcher.enqueue([*events, *notices], seen)
                 dispatcher.deliver()
-            return [(notice.kind, notice.finding.queue) for notice in told]
+            return [(notice.kind, notice.finding.queue) for notice in sent]
 
         yield rounds
 
@@ -126,7 +128,7 @@ def test_incident_from_older_state_stays_open_until_resolved(tmp_path):
 def test_pagerduty_is_addressed_with_the_key_and_the_action():
     """Apprise reads the URL; nothing is sent."""
     pager = Destination("pagerduty://key@token?region=eu", "URL")
-    plugin = pager.for_incident("abc", "resolve")[0]
+    plugin = pager.create_incident_client("abc", "resolve")[0]
     assert pager.is_pager
     assert (plugin.region_name, plugin.dedup, plugin.action) == ("eu", "abc", "resolve")
 

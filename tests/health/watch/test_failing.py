@@ -20,13 +20,13 @@ def once(finding):
     return [("problem", finding), ("resolved", finding)]
 
 
-def kinds(told):
-    return [kind for kind, _id in told]
+def kinds(notices):
+    return [kind for kind, _id in notices]
 
 
 def at_random(share, seed=1):
-    chance = random.Random(seed)  # noqa: S311  no secret
-    return lambda: "failed" if chance.random() < share else "completed"
+    rng = random.Random(seed)  # noqa: S311  no secret
+    return lambda: "failed" if rng.random() < share else "completed"
 
 
 @pytest.mark.slow
@@ -66,7 +66,7 @@ def test_failures_between_two_rounds_are_told_if_they_are_enough(jobs, told, is_
     for end in ["failed"] * jobs + ["completed"] * 10:
         story.run(end=end)
     assert kinds(story.steadily(20)) == told
-    assert not told or story.told[-1].ending == FAILED_LEFT
+    assert not told or story.told[-1].effective_outcome == FAILED_LEFT
 
 
 def test_a_user_who_repeats_a_bad_job_raises_no_alarm():
@@ -118,12 +118,12 @@ def test_the_first_failure_of_a_rare_scheduler_is_told_at_once_and_ends_with_its
 
 
 def test_a_frequent_scheduler_is_told_at_its_third_failure():
-    story, told = Story(), []
+    story, alerted_runs = Story(), []
     for run, end in enumerate(["completed"] * 50 + ["failed", "completed"] + ["failed"] * 30):
         story.schedulers("sync", period=HOUR)
         story.run("sync", end, f"repeat:sync:{run}")
-        told += [run] * len(story.round(after=HOUR))
-    assert told == [54]
+        alerted_runs += [run] * len(story.round(after=HOUR))
+    assert alerted_runs == [54]
 
 
 def test_an_open_incident_hides_no_other_name():
@@ -161,7 +161,7 @@ def test_a_name_that_no_longer_runs_lapses():
     story.steadily(20)
     story.steadily(10, 1, lambda: "failed")
     assert kinds(story.round(after=3 * DAY) + story.round()) == ["resolved"]
-    assert story.told[-1].ending == "No longer watched"
+    assert story.told[-1].effective_outcome == "No longer watched"
 
 
 def test_unnamed_successes_may_belong_to_a_failing_name():
@@ -185,7 +185,7 @@ def test_retries_in_vain_are_told_and_their_end_counts_the_jobs_in_backoff(minut
     story.steadily(3)
     assert [(notice.kind, notice.finding.id) for notice in story.told] == told
     for end in story.told[1:]:
-        assert (end.ending, end.note) == (
+        assert (end.effective_outcome, end.note) == (
             IN_BACKOFF,
             "460 jobs are still waiting for another attempt.",
         )
@@ -236,9 +236,9 @@ def test_the_retry_of_another_job_cancels_no_failure():
 def test_doctor_decides_where_events_were_missed():
     story = Story()
     for _round in range(2):
-        story.tally.miss_events(story.now)
-        told = story.round(ALL_FAIL)
-    assert told == [("problem", ALL_FAIL)]
+        story.tally.mark_events_missed(story.now)
+        notices = story.round(ALL_FAIL)
+    assert notices == [("problem", ALL_FAIL)]
 
 
 @pytest.mark.slow
@@ -256,7 +256,7 @@ def test_a_gradual_rise_is_reported_and_not_learned(usual, every, jobs, rounds, 
             break
         story.restart()
     assert share < max(0.2, 7 * usual)
-    assert story.tally.record.names["mail"].usual_share < 2.5 * usual + 0.01
+    assert story.tally.record.names["mail"].baseline_failure_rate < 2.5 * usual + 0.01
 
 
 @pytest.mark.parametrize(("failures", "is_incident"), [(15, False), (45, True)])
@@ -272,15 +272,15 @@ def test_a_high_usual_rate_needs_more_failures_to_rule_out_chance(failures, is_i
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("usual", [0.2, 0.3])
 def test_a_new_error_that_grows_is_reported_where_many_jobs_always_fail(usual, seed):
-    chance, story = random.Random(seed), Story(every=HOUR)  # noqa: S311  no secret
+    rng, story = random.Random(seed), Story(every=HOUR)  # noqa: S311  no secret
 
     def run_an_hour(bug_share):
         for _job in range(40):
             story.now += HOUR / 40
-            if chance.random() < bug_share:
+            if rng.random() < bug_share:
                 story.run(end="failed", error="a bug")
             else:
-                story.run(end="failed" if chance.random() < usual else "completed")
+                story.run(end="failed" if rng.random() < usual else "completed")
         story.restart()
         return story.round(after=0)
 

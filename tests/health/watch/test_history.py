@@ -16,9 +16,13 @@ def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
     history.record(WEEK + 900, {"a": Figures(0, 0, 0, 0, 0, 1)}, Memory(2, 9))
     (_, first), gap, (_, last) = history.queue("a", DAY, WEEK + 900)
     assert first == Figures(5, 20, 60, 6, 120, 2)
-    assert (first.throughput, first.failures, last.throughput) == (30, 3, None)
+    assert (first.throughput, first.failures_per_minute, last.throughput) == (30, 3, None)
     assert gap == (WEEK + 300, None)
-    assert [point for _at, point in history.memory(DAY, WEEK + 900)] == [(4, 9), None, (2, 9)]
+    assert [point for _at, point in history.get_memory_series(DAY, WEEK + 900)] == [
+        (4, 9),
+        None,
+        (2, 9),
+    ]
 
 
 @pytest.mark.slow
@@ -26,11 +30,11 @@ def test_the_file_stops_growing(tmp_path):
     path, sizes = tmp_path / "history.db", []
     history = History(path, 6 * HOUR)
     queues = {f"queue-{number}": Figures(1, 1, 1, 1, 60, 1) for number in range(50)}
-    for at in range(WEEK, 4 * WEEK, 6 * HOUR):
-        history.record(at, queues, None)
+    for timestamp in range(WEEK, 4 * WEEK, 6 * HOUR):
+        history.record(timestamp, queues, None)
         sizes.append(path.stat().st_size)
     assert sizes[-1] <= 1.2 * sizes[len(sizes) // 2]
-    assert len(history.queue("queue-7", WEEK, at)) == 28
+    assert len(history.queue("queue-7", WEEK, timestamp)) == 28
 
 
 def test_damaged_files_are_set_aside(tmp_path):
@@ -49,9 +53,9 @@ def test_foreign_state_is_rejected_and_kept(tmp_path, state, code):
     with StateFolder(tmp_path) as folder:
         folder.save(state)
         before = (tmp_path / "state.json").read_bytes()
-        with pytest.raises(SturdisError) as refusal:
+        with pytest.raises(SturdisError) as exc_info:
             folder.load("server")
-    assert (refusal.value.code, (tmp_path / "state.json").read_bytes()) == (code, before)
+    assert (exc_info.value.code, (tmp_path / "state.json").read_bytes()) == (code, before)
 
 
 def test_a_folder_serves_one_watcher_at_a_time(tmp_path):

@@ -24,7 +24,7 @@ from tests.support.running import commands_in
 
 pytestmark = pytest.mark.pure
 
-STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen", "why", "do").about(
+STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen", "why", "do").with_queue(
     Queue("bull", "mails")
 )
 RISK = Diagnosis("memory.maxmemory", Severity.MINOR, "no limit", "seen", "why", "do")
@@ -32,13 +32,13 @@ WORDY = replace(STUCK, seen="a fact; " * 90, why="A cause. " * 90, do="Try this.
 
 
 def in_queue(name, finding=STUCK):
-    return finding.about(Queue("bull", name))
+    return finding.with_queue(Queue("bull", name))
 
 
 def test_message_starts_with_the_problem_and_ends_with_the_link():
     finding = replace(STUCK, seen="bull:mails: 3 jobs wait", since=60)
     message = Message("redis://h:1", [Notice("problem", 120, finding)], "shop", "https://w.example")
-    assert message.values()["text"].splitlines() == [
+    assert message.to_dict()["text"].splitlines() == [
         "[shop] mails: stuck",
         "3 jobs wait.",
         "why",
@@ -75,7 +75,7 @@ def test_steps_that_several_queues_share_are_given_once():
     fixes = {"a": "undo:\n  all\nhurry", "b": "undo:\n  all\nor:\n  list\nhurry"}
     fixes["c"] = "undo:\n  c\nhurry"
     notices = [Notice("event", 9, in_queue(name, replace(STUCK, do=fixes[name]))) for name in fixes]
-    steps = Message("server", notices).values()["text"].partition("Fix: ")[2].rpartition("\n")[0]
+    steps = Message("server", notices).to_dict()["text"].partition("Fix: ")[2].rpartition("\n")[0]
     assert steps == "undo:\n  all\nOr:\n  list\nUndo:\n  c\nHurry."
 
 
@@ -125,7 +125,7 @@ def test_a_thousand_queues_make_one_short_message():
     message = Message("server", [Notice("risk", 9, RISK), *notices])
     assert message.title.startswith("[server] q0, q1, q2 and 997 more: stuck")
     assert len(message.body) < 600
-    assert len(message.values()["notices"]) == 1001
+    assert len(message.to_dict()["notices"]) == 1001
 
 
 @pytest.mark.slow
@@ -182,7 +182,7 @@ def test_shortening_spares_commands_and_the_undo_of_a_loss():
 )
 def test_a_name_stays_text(name):
     finding = replace(in_queue(name), seen=name)
-    values = Message("server", [Notice("problem", 9, finding)], name).values()
+    values = Message("server", [Notice("problem", 9, finding)], name).to_dict()
     assert name not in values["title"] + values["text"]
     assert values["notices"][0]["queue"] == name
 

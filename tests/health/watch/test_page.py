@@ -70,8 +70,11 @@ def metrics_of(watcher: Watcher) -> dict[tuple[str, ...], float]:
     """Return the values of /metrics, by the name and the sorted labels; each must come once."""
     with Page(watcher, LOOPBACK, 0) as page:
         families = text_string_to_metric_families(get(page, "/metrics")[1])
-    samples = [one for family in families for one in family.samples]
-    values = {(one.name, *sorted(filter(None, one.labels.values()))): one.value for one in samples}
+    samples = [sample for family in families for sample in family.samples]
+    values = {
+        (sample.name, *sorted(filter(None, sample.labels.values()))): sample.value
+        for sample in samples
+    }
     assert len(values) == len(samples)
     return values
 
@@ -97,8 +100,8 @@ def server(tmp_path_factory):
 @pytest.fixture(scope="module")
 def watcher(server, tmp_path_factory):
     with watching(server, tmp_path_factory.mktemp("watch")) as started:
-        started.round()
-        started.round()
+        started.run_check()
+        started.run_check()
         yield started
 
 
@@ -107,18 +110,20 @@ def watcher(server, tmp_path_factory):
 def test_names_stay_text_and_jobs_stay_private(watcher):
     with Page(watcher, LOOPBACK, 0) as page:
         _status, overview, headers = get(page)
-        links = [one.get("href") for one in parsed(overview).iterfind(f"{QUEUE_ROWS}/th/a")]
+        links = [element.get("href") for element in parsed(overview).iterfind(f"{QUEUE_ROWS}/th/a")]
         others = [get(page, f"/{link}")[1] for link in links]
-        asked = get(page, "/?" + urlencode(dict.fromkeys(Choice._fields, HOSTILE)))[1]
+        query_page = get(page, "/?" + urlencode(dict.fromkeys(Choice._fields, HOSTILE)))[1]
     assert "default-src 'none'" in headers["Content-Security-Policy"]
     assert len(links) == 2
-    assert all(len(parsed(one).findall(".//polyline[@class='value']")) == 6 for one in others)
-    for shown in (overview, *others, asked):
-        assert not {one.tag for one in parsed(shown).iter()} & {"img", "link"}
-        assert len(parsed(shown).findall(".//script")) == 1
-        assert f"<script>{SCRIPT}</script>" in shown
-        assert PRIVATE not in shown
-        assert "\u202e" not in shown
+    assert all(
+        len(parsed(queue_page).findall(".//polyline[@class='value']")) == 6 for queue_page in others
+    )
+    for markup in (overview, *others, query_page):
+        assert not {element.tag for element in parsed(markup).iter()} & {"img", "link"}
+        assert len(parsed(markup).findall(".//script")) == 1
+        assert f"<script>{SCRIPT}</script>" in markup
+        assert PRIVATE not in markup
+        assert "\u202e" not in markup
     assert "<img src=x" in "".join(texts(parsed(overview), f"{QUEUE_ROWS}/th"))
 
 
@@ -126,7 +131,7 @@ def test_names_stay_text_and_jobs_stay_private(watcher):
 def test_metrics_list_each_queue_and_finding_once(watcher):
     values = metrics_of(watcher)
     names = {name for name, *_labels in values}
-    assert names >= {one.name for one in QUEUE_METRICS}
+    assert names >= {metric.name for metric in QUEUE_METRICS}
     assert not [name for name in names if name.startswith("sturdis_archive")]
     assert (values["redis_up",], values["redis_aof_enabled",]) == (1, 1)
     assert values["bullmq_job_count", "bull", "mails", "waiting"] == 3
@@ -141,10 +146,10 @@ def test_metrics_list_each_queue_and_finding_once(watcher):
 @pytest.mark.tier("embedded")
 def test_stuck_parent_and_dead_scheduler_metrics_need_an_observation(tmp_path):
     def gauges(watcher):
-        watcher.round()
-        wanted = ("bullmq_stuck_parents", "bullmq_dead_schedulers", "redis_up")
-        found = metrics_of(watcher).items()
-        return {(key[0], key[-1]): value for key, value in found if key[0] in wanted}
+        watcher.run_check()
+        names = ("bullmq_stuck_parents", "bullmq_dead_schedulers", "redis_up")
+        metrics = metrics_of(watcher).items()
+        return {(key[0], key[-1]): value for key, value in metrics if key[0] in names}
 
     with ExitStack() as stack:
         with start_server(tmp_path / "data", *SETTINGS) as server:
@@ -169,9 +174,9 @@ def test_stuck_parent_and_dead_scheduler_metrics_need_an_observation(tmp_path):
 @pytest.mark.pure
 def test_a_counter_that_a_server_does_not_report_is_absent():
     info = {"cmdstat_get": "calls=3,usec=6,usec_per_call=2.00", "db0": "keys=1,expires=0"}
-    found = {one.metric.name: one.value for one in of_server.samples(info, databases=1)}
-    assert found["redis_commands_total"] == 3
-    assert not found.keys() & {"redis_commands_failed_calls_total", "redis_memory_used_bytes"}
+    metrics = {sample.metric.name: sample.value for sample in of_server.samples(info, databases=1)}
+    assert metrics["redis_commands_total"] == 3
+    assert not metrics.keys() & {"redis_commands_failed_calls_total", "redis_memory_used_bytes"}
 
 
 @pytest.mark.tier("embedded")
@@ -182,9 +187,9 @@ def test_without_a_password_only_this_machine_is_served(watcher):
         hosts = ("localhost:1", "[::1]:2", "example.com", "127.0.0.1.example.com:80")
         assert [get(page, Host=host)[0] for host in hosts] == [200, 200, 421, 421]
         assert get(page, "/state.json")[0] == 404
-        with pytest.raises(SturdisError) as taken:
+        with pytest.raises(SturdisError) as exc_info:
             Page(watcher, LOOPBACK, urlsplit(page.url).port)
-    assert taken.value.code == "port.taken"
+    assert exc_info.value.code == "port.taken"
 
 
 @pytest.mark.tier("embedded")
@@ -240,16 +245,16 @@ def test_the_page_counts_jobs_by_state_and_lists_the_unusual():
 
 @pytest.mark.tier("embedded")
 def test_doctor_writes_the_page_as_one_file(server, tmp_path):
-    done = sturdis("doctor", url_of(server), "--html", str(tmp_path / "ticket.html"))
-    assert done.returncode == 1, done.stderr
-    assert "workers.none" in done.stdout
+    result = sturdis("doctor", url_of(server), "--html", str(tmp_path / "ticket.html"))
+    assert result.returncode == 1, result.stderr
+    assert "workers.none" in result.stdout
     written = (tmp_path / "ticket.html").read_text()
     root = parsed(written)
     assert queue_table(root)["bull:mails"]["Waiting"] == "3"
     assert queue_table(root)["bull:mails"]["Waiting for children"] == "0"
     assert root.find(".//script") is None
     assert "workers.none" in "".join(texts(root, ".//details"))
-    assert not [one for one in root.iter() if one.get("href") or one.get("src")]
+    assert not [element for element in root.iter() if element.get("href") or element.get("src")]
     assert PRIVATE not in written
 
 
@@ -274,7 +279,7 @@ def test_file_includes_charts_of_a_running_watcher(server, tmp_path):
         root.find(".//svg[@aria-label='Memory and its limit']//polyline[@class='limit']")
         is not None
     )
-    assert not [one for one in root.iter() if one.get("href") or one.get("src")]
+    assert not [element for element in root.iter() if element.get("href") or element.get("src")]
 
 
 @pytest.mark.slow
@@ -283,11 +288,14 @@ def test_file_includes_charts_of_a_running_watcher(server, tmp_path):
 def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
     """`make picture` keeps what it draws."""
     picture = os.environ.get("WATCH_PICTURE") or tmp_path / "watch.png"
-    with start_server(tmp_path / "data", *SETTINGS) as server, watching(server, tmp_path) as one:
+    with (
+        start_server(tmp_path / "data", *SETTINGS) as server,
+        watching(server, tmp_path) as watcher,
+    ):
         server.call_all(waiting("invoices", example.WAITING, example.STOPPED))
-        one.round()
-        example.fill(one, url_of(server))
-        with Page(one, LOOPBACK, 0) as page:
+        watcher.run_check()
+        example.fill(watcher, url_of(server))
+        with Page(watcher, LOOPBACK, 0) as page:
             size = ("--window-size=1180,1051", "--force-device-scale-factor=1.5")
             drawn = browser.draw(page.url, picture, tmp_path, *size)
     assert "example data" in drawn
@@ -299,15 +307,18 @@ def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
 def test_a_gap_breaks_the_line_and_marks_share_its_axis(tmp_path):
     history = History(tmp_path / "history.db", 300)
     for hours in (18, 6):  # the watcher ran twice for three hours
-        for at in range(int(NOW) - hours * HOUR, int(NOW) - (hours - 3) * HOUR, 300):
-            history.record(at, {"bull:a": IDLE}, Memory(5, 10))
+        for timestamp in range(int(NOW) - hours * HOUR, int(NOW) - (hours - 3) * HOUR, 300):
+            history.record(timestamp, {"bull:a": IDLE}, Memory(5, 10))
     history.record(NOW, {}, None, [Notice("event", NOW - DAY / 2, problem())])
     view = View("target", 300, NOW, findings=[problem("a")])
     root = parsed(content.page(view, history, NOW, Choice()))
     chart = root.find(".//svg[@aria-label='bull:a: waiting']")
-    lines = [one.get("points") for one in chart.iter("polyline")]
+    lines = [element.get("points") for element in chart.iter("polyline")]
     assert lines == ["250,89 375,89", "750,89 875,89"]
-    bands = [(one.get("class"), one.get("x"), one.get("width")) for one in chart.iter("rect")]
+    bands = [
+        (element.get("class"), element.get("x"), element.get("width"))
+        for element in chart.iter("rect")
+    ]
     assert bands == [
         ("gap", "0", "250"),
         ("gap", "375", "375"),
@@ -464,12 +475,12 @@ def test_page_command_undoes_an_accident_between_rounds(tmp_path):
 
 def export_until(server, store: str, kind: type) -> None:
     """Run an exporter until it gives a notice of a kind."""
-    told, stop = SimpleQueue(), threading.Event()
-    exporter = Exporter(at_address(url_of(server)), open_store(store), told.put, every=0.05)
+    notices, stop = SimpleQueue(), threading.Event()
+    exporter = Exporter(at_address(url_of(server)), open_store(store), notices.put, every=0.05)
     thread = threading.Thread(target=exporter.run, args=(stop,))
     thread.start()
     try:
-        while not isinstance(told.get(timeout=120), kind):
+        while not isinstance(notices.get(timeout=120), kind):
             pass
     finally:
         stop.set()
@@ -486,10 +497,10 @@ def test_the_page_shows_exports_and_the_command_that_undoes_their_loss(tmp_path)
         server.call("FLUSHALL")
         export_until(server, store, Lost)
         with watching(server, tmp_path, archive=store) as watcher:
-            view, values = watcher.round(), metrics_of(watcher)
+            view, values = watcher.run_check(), metrics_of(watcher)
         section = parsed(content.page(view, None, view.at, Choice())).findall(".//section")[-1]
         rows = dict(zip(texts(section, ".//th"), texts(section, ".//td"), strict=True))
-        first, *_, last = (when(one / 1000) for one in view.archive.exports)
+        first, *_, last = (when(exported_ms / 1000) for exported_ms in view.archive.exports)
         assert rows["Exports"].endswith(f"from {first} to {last}")
         assert "Longest gap" in rows
         assert "Restorable" not in rows

@@ -82,13 +82,13 @@ def update_until(tab: browser.Tab, status: str) -> None:
 @pytest.mark.parametrize("problems", [0, 1, 9, 200])
 def test_first_screen_has_status_totals_and_queues(chromium, watcher, url, viewport, problems):
     findings = [problem(number) for number in range(problems)]
-    wanted = ["h1", "#totals", "#queues tbody tr:nth-child(3) .tag"]
+    selectors = ["h1", "#totals", "#queues tbody tr:nth-child(3) .tag"]
     if findings:
         findings[-1] = SERVER_PROBLEM
-        wanted.append(f"#problems > details > summary:has-text('{SERVER_PROBLEM.what}')")
+        selectors.append(f"#problems > details > summary:has-text('{SERVER_PROBLEM.what}')")
     watcher.view = replace(view_with(*findings), is_delivered=False)
     with browser.visit(chromium, url, viewport) as tab:
-        for selector in wanted:
+        for selector in selectors:
             box = tab.page.locator(selector).bounding_box()
             assert box["y"] + box["height"] <= viewport["height"], selector
             assert box["x"] + box["width"] <= viewport["width"], selector

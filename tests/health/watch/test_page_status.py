@@ -90,6 +90,6 @@ def test_outcomes_and_recent_events_are_shown(tmp_path):
     ],
 )
 def test_value_ticks_are_round_and_cover_the_data(scale, highest, labels):
-    ticks = scale.ticks(highest)
+    ticks = scale.compute_ticks(highest)
     assert list(ticks.values()) == labels
     assert max(ticks) >= highest

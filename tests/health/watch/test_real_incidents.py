@@ -36,7 +36,9 @@ def next_notice(watching):
     notices = []
 
     def has_news():
-        notices.extend(new for new in watching.round().told if new.kind not in ("risk", "digest"))
+        notices.extend(
+            new for new in watching.run_check().told if new.kind not in ("risk", "digest")
+        )
         return notices
 
     wait_until(has_news, "a notification")
@@ -60,7 +62,7 @@ def test_the_retry_in_a_resolution_spares_declined_cards(server, tmp_path, packa
         watcher(server, tmp_path, "workers.*") as watching,
     ):
         app((run(19, "charge") + declined) * 4)
-        watching.round()
+        watching.run_check()
         app((run(20, "charge", "a bug") + declined) * 3)
         assert next_notice(watching).finding.id == "jobs.failing"
         app(run(5, "charge", "a bug") + run(20, "charge"))
@@ -81,7 +83,7 @@ def test_one_name_in_backoff_is_reported_and_only_its_jobs_are_promoted(server, 
         watcher(server, tmp_path, "workers.*") as watching,
     ):
         app(run(1, "invoice", "no address", hourly) + run(5, "invoice"))
-        watching.round()
+        watching.run_check()
         app(run(30, "invoice", "a bug", hourly) + run(2, "ping", "a bug", hourly) + run(9, "ping"))
         alert = next_notice(watching).finding
     assert alert.what == "invoice jobs are failing every attempt"
@@ -115,7 +117,7 @@ def test_a_queue_that_is_stopped_by_a_rate_limit_is_reported(server, tmp_path):
 def test_running_out_of_connections_is_reported_each_time(server, tmp_path):
     server.call_all([*waiting("mails", 3), ("CONFIG", "SET", "maxclients", 30)])
     with watcher(server, tmp_path, "workers.*") as watching:
-        watching.round()
+        watching.run_check()
         for outage in range(2):
             with ExitStack() as leaked:
                 for _connection in range(40):
@@ -131,10 +133,10 @@ def test_growing_memory_is_not_mistaken_for_lost_permissions(server, tmp_path):
     server.call("CONFIG", "SET", "maxmemory", "40mb")
     idle(server, "mails", 600)
     with watcher(server, tmp_path) as watching:
-        unchecked = watching.round().unseen
+        unchecked = watching.run_check().unseen
         jobs = range(3, 1200, 2)
         server.call_all([("HSET", f"bull:mails:{job}", "data", "1" * 25_000) for job in jobs])
-        views = [watching.round() for _round in range(3)]
+        views = [watching.run_check() for _round in range(3)]
     assert [notice for view in views for notice in view.told if notice.kind == "problem"] == []
     assert set(views[-1].unseen) <= set(unchecked)
 
@@ -146,28 +148,28 @@ def test_a_critical_finding_without_an_alert_reaches_the_dashboard(
     idle(server, "mails", 1)
     with watcher(server, tmp_path) as watching:
         if not fails_at_start:
-            assert not watching.round().unalerted
+            assert not watching.run_check().unalerted
         run_jobs(server, "mails", 4, end="failed")
         by_doctor = doctor(TargetRequest(url_of(server)), None).found[0]
         assert (by_doctor.id, by_doctor.severity) == ("jobs.failing", Severity.CRITICAL)
         for _round in range(3):
-            assert [finding.id for finding in watching.round().unalerted] == ["jobs.failing"]
+            assert [finding.id for finding in watching.run_check().unalerted] == ["jobs.failing"]
         run_jobs(server, "mails", 20)
-        assert not watching.round().unalerted
+        assert not watching.run_check().unalerted
 
 
 @pytest.mark.parametrize(("reply", "pings"), [(b"OK", 1), (b"OK (rate limited)", 1), (b"{}", 3)])
 def test_only_healthchecks_gets_fewer_pings_than_there_are_checks(server, tmp_path, reply, pings):
     with hook() as monitor, watcher(server, tmp_path, heartbeat=monitor.url) as watching:
         monitor.answer = reply
-        assert not any(watching.round().is_heartbeat_lost for _round in range(3))
+        assert not any(watching.run_check().is_heartbeat_lost for _round in range(3))
     assert monitor.beats == pings
 
 
 def test_the_guide_shows_the_alert_that_is_sent(server, tmp_path):
     server.call_all(waiting("invoices", 20))
     with watcher(server, tmp_path) as watching:
-        sent = Message("", [next_notice(watching)], "shop").values()["text"]
+        sent = Message("", [next_notice(watching)], "shop").to_dict()["text"]
     guide = (documents.ROOT / "docs/watch.md").read_text()
     sample = guide.split("```text\n")[1].partition("```")[0]
     sent = sent.replace(url_of(server), "redis://localhost:6379")

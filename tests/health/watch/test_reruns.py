@@ -20,10 +20,10 @@ pytestmark = pytest.mark.pure
 def selected(advice, failures):
     """Return the failures that the retry commands match, according to the real filters."""
     matches = []
-    for words in map(shlex.split, commands_in(advice)):
-        if words[2] != "retry":
+    for argv in map(shlex.split, commands_in(advice)):
+        if argv[2] != "retry":
             continue
-        options = dict(zip(words[4::2], words[5::2], strict=True))
+        options = dict(zip(argv[4::2], argv[5::2], strict=True))
         search = Search(
             ["failed"],
             name=options.get("--name", ""),
@@ -31,7 +31,7 @@ def selected(advice, failures):
             failed_after=unix_time(options["--failed-after"]),
             failed_before=unix_time(options.get("--failed-before", "9999-01-01T00:00Z")),
         )
-        matches += (job for job in failures if search.holds(job, "failed", 0))
+        matches += (job for job in failures if search.matches(job, "failed", 0))
     return matches
 
 
@@ -94,7 +94,7 @@ def test_after_missed_events_only_a_new_error_is_retried_without_a_warning(error
     story.history = history.History(failed=[sampled])
     for _round in range(2):
         story.failed += 500
-        story.tally.miss_events(story.now)
+        story.tally.mark_events_missed(story.now)
         story.round("jobs.failing")
     story.steadily(20)
     alert, end = story.told

@@ -12,23 +12,23 @@ GONE = "schedulers.gone"
 
 
 def with_schedulers(story, rounds, *ids, name=None):
-    told = []
+    notices = []
     for _round in range(rounds):
         story.schedulers(*ids, name=name)
-        told += story.round()
-    return told
+        notices += story.round()
+    return notices
 
 
 def test_a_lasting_scheduler_is_missed_until_it_returns_but_not_during_a_deployment():
     story = Story()
-    for ids, rounds, told in (
+    for ids, rounds, expected in (
         (["a"], 2, []),
         ([], 1, []),
         (["a"], 2, []),
         ([], 5, [("problem", GONE)]),
         (["a"], 2, [("resolved", GONE)]),
     ):
-        assert with_schedulers(story, rounds, *ids) == told
+        assert with_schedulers(story, rounds, *ids) == expected
 
 
 @pytest.mark.parametrize(("age", "told"), [(HOUR, []), (2 * DAY, [("problem", GONE)])])
@@ -70,7 +70,7 @@ def test_missed_events_are_not_a_quiet_producer():
     story = Story()
     story.steadily(60)
     story.now += HOUR
-    story.tally.miss_events(story.now)
+    story.tally.mark_events_missed(story.now)
     assert (story.round(), story.unusual) == ([], {})
 
 

@@ -37,8 +37,10 @@ URLS = (
 def test_services_match_those_of_apprise():
     ours = [common_service(url, ASSET) for url in URLS]
     theirs = [apprise.Apprise.instantiate(url, ASSET) for url in URLS]
-    assert [(type(one), one.url()) for one in ours] == [(type(one), one.url()) for one in theirs]
-    assert {type(one).__name__ for one in ours} == {*PLUGINS.values()}
+    assert [(type(service), service.url()) for service in ours] == [
+        (type(service), service.url()) for service in theirs
+    ]
+    assert {type(service).__name__ for service in ours} == {*PLUGINS.values()}
 
 
 @pytest.mark.parametrize(

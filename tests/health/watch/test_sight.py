@@ -28,12 +28,12 @@ def told(pattern, step=60.0, *, has_store=False):
         info = {"role": "master", "connected_slaves": str(int(port is not None))}
         info |= {} if port is None else {"slave0": f"ip=127.0.0.1,port={port},state=online"}
         diagnoses = Diagnoses("", [LOADING] * (sign == "!"), [NO_KEY] * (sign in "?!"))
-        at, masters = step * number, [ServerActivity(2.0, info, info)]
+        timestamp, masters = step * number, [ServerActivity(2.0, info, info)]
         memory, missed, seen = visibility.compare(
-            memory, Round(at, at, diagnoses, masters), PLAIN, has_store=has_store
+            memory, Round(timestamp, timestamp, diagnoses, masters), PLAIN, has_store=has_store
         )
         tracked, notices = advance(tracked, seen, missed, 1e9)
-        news.update((number, notice.ending or notice.finding.id) for notice in notices)
+        news.update((number, notice.effective_outcome or notice.finding.id) for notice in notices)
     return news
 
 

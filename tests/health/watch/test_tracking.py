@@ -22,7 +22,7 @@ from sturdis.model.report import Severity
 pytestmark = pytest.mark.pure
 
 MAILS = Queue("bull", "mails")
-STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen", "why", "do").about(MAILS)
+STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen", "why", "do").with_queue(MAILS)
 RISK = Diagnosis("memory.maxmemory", Severity.MINOR, "no limit", "seen", "why", "do")
 MASTER = ServerActivity(2.0, {}, {})
 
@@ -35,13 +35,13 @@ def told(pattern, finding=STUCK, repeat=1e9):
     tracked, kinds = {}, {}
     for number, sign in enumerate(pattern, 1):
         critical = replace(finding, severity=Severity.CRITICAL)
-        found = {"x": [finding], "s": [finding], "X": [critical]}.get(sign, [])
+        findings = {"x": [finding], "s": [finding], "X": [critical]}.get(sign, [])
         master = replace(MASTER, check=KeyCheck(gaps=["a sample"] * (sign in "s,")))
         unseen = [Unseen("CLIENT LIST is refused")] if sign == "?" else []
-        result = Diagnoses("server", found, unseen, coverage=Coverage())
+        result = Diagnoses("server", findings, unseen, coverage=Coverage())
         seen = Round(60.0 * number, 60.0 * number, result, [] if sign == "-" else [master])
-        tracked, notices = advance(tracked, seen, found, repeat)
-        kinds.update((number, one.kind) for one in notices)
+        tracked, notices = advance(tracked, seen, findings, repeat)
+        kinds.update((number, notice.kind) for notice in notices)
     return kinds
 
 
@@ -101,32 +101,34 @@ def test_crash_loop_alerts_three_times_an_hour():
     restart, sent = replace(RISK, id=events.RESTARTED), []
     for minute in range(90):
         sent += filter(None, [events.worth_telling(restart, 60.0 * minute, sent)])
-    assert [one.at / 60 for one in sent] == [0, 1, 2, 60, 61, 62]
+    assert [notice.at / 60 for notice in sent] == [0, 1, 2, 60, 61, 62]
 
 
 def test_much_larger_loss_bypasses_the_rate_limit():
     loss, sent = replace(STUCK, id=events.LOST), []
     for minute, jobs in enumerate((40, 30, 45, 90, 330, 400)):
         sent += filter(None, [events.worth_telling(loss, 60.0 * minute, sent, jobs)])
-    assert [one.lost_jobs for one in sent] == [40, 30, 45, 330]
+    assert [notice.lost_jobs for notice in sent] == [40, 30, 45, 330]
 
 
 @pytest.mark.parametrize(("now", "label"), [(True, "Restored or given up"), (False, "Resolved")])
 def test_possibly_accepted_loss_is_not_called_resolved(now, label):
-    tracked, found = {}, replace(RISK, id="archive", severity=Severity.CRITICAL, now=now or None)
-    for at, current in enumerate(([found], [found], [], [])):
-        seen = Round(at, at, Diagnoses("server", current, [], coverage=Coverage()), [MASTER])
+    tracked, finding = {}, replace(RISK, id="archive", severity=Severity.CRITICAL, now=now or None)
+    for timestamp, current in enumerate(([finding], [finding], [], [])):
+        seen = Round(
+            timestamp, timestamp, Diagnoses("server", current, [], coverage=Coverage()), [MASTER]
+        )
         tracked, notices = advance(tracked, seen, current, 1e9)
-    assert [notice.ending for notice in notices] == [label]
+    assert [notice.effective_outcome for notice in notices] == [label]
 
 
 def notes_for_subjects(*rounds):
     """Return the notes of the notices by round; each letter of a round is a failing subject."""
     tracked, notes = {}, {}
     for number, subjects in enumerate(rounds, 1):
-        found = [replace(STUCK, subjects=(subject,)) for subject in subjects]
-        seen = Round(number, number, Diagnoses("", found, [], coverage=Coverage()), [MASTER])
-        tracked, notices = advance(tracked, seen, found, 1e9)
+        findings = [replace(STUCK, subjects=(subject,)) for subject in subjects]
+        seen = Round(number, number, Diagnoses("", findings, [], coverage=Coverage()), [MASTER])
+        tracked, notices = advance(tracked, seen, findings, 1e9)
         notes.update((number, notice.note) for notice in notices)
     return notes
 
@@ -157,22 +159,22 @@ def test_stopped_schedulers_are_subjects_if_all_are_named(kind, count, subjects)
 
 def ends(name, rounds):
     """Return the first words of the ends of a finding, after two rounds with it."""
-    finding = Diagnosis(name, Severity.CRITICAL, "stuck", "", "", "", since=30).about(MAILS)
+    finding = Diagnosis(name, Severity.CRITICAL, "stuck", "", "", "", since=30).with_queue(MAILS)
     worker = Client("127.0.0.1:1", MAILS.worker_names[0], 0, "bzpopmin", "b", "", 0)
-    tracked, found = {}, []
-    for number, words in enumerate(map(str.split, ("found", "found", *rounds)), 1):
-        counts = {"waiting": 5 * ("waiting" in words)}
-        sample = QueueSample(MAILS, counts=counts, is_paused="paused" in words)
-        history = History([Event(1, kind) for kind in ("active", "completed") if kind in words])
+    tracked, endings = {}, []
+    for number, flags in enumerate(map(str.split, ("found", "found", *rounds)), 1):
+        counts = {"waiting": 5 * ("waiting" in flags)}
+        sample = QueueSample(MAILS, counts=counts, is_paused="paused" in flags)
+        history = History([Event(1, kind) for kind in ("active", "completed") if kind in flags])
         queue = QueueSamples(sample, sample, history=history)
-        master = ServerActivity(2.0, {}, {}, clients=[worker] * ("worker" in words), queues=[queue])
-        now = [finding] * ("found" in words)
+        master = ServerActivity(2.0, {}, {}, clients=[worker] * ("worker" in flags), queues=[queue])
+        now = [finding] * ("found" in flags)
         result = Diagnoses("", now, [], coverage=Coverage())
         tracked, notices = advance(
             tracked, Round(60.0 * number, 60.0 * number, result, [master]), now, 1e9
         )
-        found += [one.ending for one in notices if one.kind == "resolved"]
-    return found
+        endings += [notice.effective_outcome for notice in notices if notice.kind == "resolved"]
+    return endings
 
 
 RESOLVED, DOUBTFUL = ["Resolved"], ["Ended, perhaps without a cure"]
@@ -202,13 +204,13 @@ def test_resolution_mentions_open_problem_with_the_same_id():
     behind = Diagnosis("archive", Severity.SERIOUS, "the backup is not current", "", "", "")
     lost = Diagnosis("archive", Severity.SERIOUS, "the server has lost data", "", "", "", now=True)
     tracked, ends = {}, []
-    for at, findings in enumerate([[behind, lost]] * 2 + [[lost]] * 2 + [[]] * 2):
+    for timestamp, findings in enumerate([[behind, lost]] * 2 + [[lost]] * 2 + [[]] * 2):
         diagnoses = Diagnoses("server", findings, [], coverage=Coverage())
-        seen = Round(at, at, diagnoses, [ServerActivity(2.0, {}, {})])
+        seen = Round(timestamp, timestamp, diagnoses, [ServerActivity(2.0, {}, {})])
         tracked, notices = advance(tracked, seen, findings, 1e9)
         ends += [notice for notice in notices if notice.kind == "resolved"]
     first, last = ends
-    assert first.ending == "Over, but another problem is open"
+    assert first.effective_outcome == "Over, but another problem is open"
     assert first.note == "Still open: the server has lost data."
     assert "Still open" not in last.note
 

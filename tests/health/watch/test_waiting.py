@@ -9,15 +9,15 @@ pytestmark = pytest.mark.pure
 
 def work(story, rounds, arriving, fetched, *of_doctor, seconds=0.0):
     """Add and run so many jobs in each round, and return the notices."""
-    told = []
+    notices = []
     for _round in range(rounds):
         end = story.now + story.every
         for _job in range(arriving):
             story.add()
         for _job in range(min(fetched, len(story.waiting))):
             story.work(seconds=seconds)
-        told += story.round(*of_doctor, after=end - story.now)
-    return told
+        notices += story.round(*of_doctor, after=end - story.now)
+    return notices
 
 
 @pytest.mark.parametrize("every", [5, 60])
@@ -38,7 +38,7 @@ def test_a_draining_backlog_belongs_to_its_outage(minutes, fetched):
         assert work(story, 1, 4, fetched, "queue.backlog") == []
     assert work(story, 30, 4, fetched) == [("resolved", "workers.none")]
     problem, end = story.told
-    assert (end.ending, end.key) == ("Resolved", problem.key)
+    assert (end.effective_outcome, end.key) == ("Resolved", problem.key)
 
 
 @pytest.mark.parametrize("is_fetched", [False, True])

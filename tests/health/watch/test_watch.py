@@ -47,8 +47,12 @@ def watcher(server, folder, ignore=(), **settings):
 
 
 def news(watching, rounds=1):
-    told = [one for _round in range(rounds) for one in watching.round().told]
-    return [(one.kind, one.finding.id, one.finding.queue) for one in told if one.kind != "risk"]
+    notices = [notice for _round in range(rounds) for notice in watching.run_check().told]
+    return [
+        (notice.kind, notice.finding.id, notice.finding.queue)
+        for notice in notices
+        if notice.kind != "risk"
+    ]
 
 
 @pytest.mark.slow
@@ -89,7 +93,7 @@ def test_outage_resolves_nothing_and_empty_restart_is_reported(server, tmp_path)
         server.kill()
         assert news(watching, 5) == [("problem", "server.unreachable", "")]
         assert "sturdis up" not in watching.view.findings[0].do + watching.view.findings[1].do
-        assert "workers.none" in {one.id for one in watching.view.unconfirmed}
+        assert "workers.none" in {finding.id for finding in watching.view.unconfirmed}
         with start_server(tmp_path / "empty", *SETTINGS, port=server.port):
             assert news(watching) == [
                 ("event", "server.restarted", ""),
@@ -144,7 +148,7 @@ def test_the_command_in_the_message_undoes_an_accident(server, tmp_path, acciden
         assert watching.view.archive.chains
         assert " /" in do.partition(" --")[0]
         assert ("problem", "archive", "") not in news(watching, 2), "the loss is told once"
-        assert event[2] or "archive" in {one.id for one in watching.view.findings}
+        assert event[2] or "archive" in {finding.id for finding in watching.view.findings}
         type_line(do.splitlines()[1] + " --yes")
     assert server.call("LLEN", "bull:mails:wait") == 21
 
@@ -157,16 +161,16 @@ def test_undo_command_includes_the_archive_key(server, tmp_path):
         encrypted = open_store(store)
     with hook() as team, archives.archiving(server, encrypted):
         archives.wait_until_stored(server)
-        words = ("watch", url_of(server), "--archive", store, *key.option, "--every", "1s")
+        args = ("watch", url_of(server), "--archive", store, *key.option, "--every", "1s")
         urls = ("--notify", team.url, "--heartbeat", team.url, "--state", str(tmp_path / "state"))
-        with subprocess.Popen([*STURDIS, *words, *urls], stdout=subprocess.DEVNULL) as process:
+        with subprocess.Popen([*STURDIS, *args, *urls], stdout=subprocess.DEVNULL) as process:
             try:
                 wait_until(lambda: team.beats, "the first round")
                 server.call("FLUSHALL")
                 wait_until(lambda: "server.flushed" in "".join(team.bodies), "the message")
             finally:
                 process.terminate()
-        (event,) = (one for one in team.notices if one["id"] == "server.flushed")
+        (event,) = (notice for notice in team.notices if notice["id"] == "server.flushed")
         type_line(event["do"].splitlines()[1] + " --yes")
     assert server.call("LLEN", "bull:mails:wait") == 20
     assert key.secret not in "".join(team.bodies)
@@ -180,9 +184,9 @@ def test_message_and_restore_say_to_start_a_stopped_archiver_first(server, tmp_p
         with archives.archiving(server, open_store(store)):
             archives.wait_until_stored(server)
             news(watching)
-        with Link(parse(url_of(server))) as link:
-            wait_until(lambda: not count_archivers(link), "the archiver's end")
-            assert not wait_for_archiver(open_store(store), link, warnings.append)
+        with Link(parse(url_of(server))) as conn:
+            wait_until(lambda: not count_archivers(conn), "the archiver's end")
+            assert not wait_for_archiver(open_store(store), conn, warnings.append)
         server.call("DEL", "bull:mails:wait")
         assert news(watching) == [("event", "jobs.lost", "mails")]
         first, _heading, restore, *_rest = watching.view.told[0].finding.do.splitlines()
@@ -213,11 +217,11 @@ def test_processed_jobs_count_as_throughput_and_not_loss(server, tmp_path):
     server.call_all(waiting("mails", 20))
     with watcher(server, tmp_path) as watching:
         news(watching)
-        done = [
+        completions = [
             ("XADD", "bull:mails:events", "*", "event", "completed", "jobId", n) for n in range(20)
         ]
         server.call_all(
-            [*done, ("DEL", "bull:mails:wait", *(f"bull:mails:{n}" for n in range(21)))]
+            [*completions, ("DEL", "bull:mails:wait", *(f"bull:mails:{n}" for n in range(21)))]
         )
         assert news(watching) == []
         assert watching.view.queues["bull:mails"].throughput > 0
@@ -234,8 +238,8 @@ def test_the_errors_of_jobs_are_quoted_only_on_request(server, tmp_path, error_t
     reason = ("failedReason", "no mailbox ann@example.com")
     server.call_all([(*event, *reason) for event in ended("failed", range(1, 21))])
     with watcher(server, tmp_path, error_texts=error_texts) as watching:
-        watching.round()
-        assert "jobs.failing" in [one.id for one in watching.round().findings]
+        watching.run_check()
+        assert "jobs.failing" in [finding.id for finding in watching.run_check().findings]
     kept = json.dumps(json.loads((tmp_path / "state/state.json").read_text()))
     assert ("ann@example.com" in kept) is error_texts
 
@@ -259,9 +263,9 @@ def test_failing_resolves_on_new_completions_and_lists_leftovers(server, tmp_pat
         server.call_all(ended("completed", range(21, 25)))
         assert news(watching, 2) == [("resolved", "jobs.failing", "mails")]
         (end,) = watching.view.told
-    assert end.ending == "Over, but failed jobs are left"
+    assert end.effective_outcome == "Over, but failed jobs are left"
     assert "The queue has 20 failed jobs." in end.note
-    type_line(end.values()["retry"].partition("    ")[0] + " --yes")
+    type_line(end.to_dict()["retry"].partition("    ")[0] + " --yes")
     assert (server.call("ZCARD", "bull:mails:failed"), server.call("LLEN", "bull:mails:wait")) == (
         0,
         20,
@@ -314,7 +318,7 @@ def test_a_retry_does_not_end_failing_before_a_job_completes(server, tmp_path):
         assert news(watching, 2) == []
         server.call_all(ended("completed", [1]))
         assert news(watching, 2) == [("resolved", "jobs.failing", "mails")]
-        assert watching.view.told[0].ending == "Resolved"
+        assert watching.view.told[0].effective_outcome == "Resolved"
 
 
 @pytest.mark.slow
@@ -352,19 +356,19 @@ def test_short_lived_jobs_hide_no_drain_and_count_once(server, tmp_path, package
         assert ("event", "jobs.lost", "mails") in news(watching)
         assert " of the 50 jobs" in watching.view.told[0].finding.seen
         news(watching)
-        assert watching.history.finished(0) == {"bull:mails": (150, 0)}
+        assert watching.history.count_finished(0) == {"bull:mails": (150, 0)}
 
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("by_exports", [False, True], ids=["stream", "exports"])
 def test_message_commands_undo_every_deletion_of_a_round(server, tmp_path, by_exports):
-    site = Site(server, tmp_path / "store")
-    store = site.export if by_exports else lambda: archives.wait_until_stored(server)
+    backup_env = Site(server, tmp_path / "store")
+    store = backup_env.export if by_exports else lambda: archives.wait_until_stored(server)
     with (
-        nullcontext() if by_exports else archives.archiving(server, site.store),
-        application(site) as app,
-        watcher(server, tmp_path, ["workers.*"], archive=site.address) as watching,
+        nullcontext() if by_exports else archives.archiving(server, backup_env.store),
+        application(backup_env) as app,
+        watcher(server, tmp_path, ["workers.*"], archive=backup_env.address) as watching,
     ):
         app(add(5, "{}") + finish(5) + add(75, DELAYED) + add(20).replace("mails", "other"))
         store()
@@ -377,7 +381,7 @@ def test_message_commands_undo_every_deletion_of_a_round(server, tmp_path, by_ex
         news(watching)
         body = Message("", watching.view.told).summary()
         *undos, listing = re.findall(r"sturdis restore .*", body)
-        assert listing == f"sturdis restore {site.address} --into {site.url}"
+        assert listing == f"sturdis restore {backup_env.address} --into {backup_env.url}"
         for command in undos:
             type_line(f"{command} --yes")
     assert server.call("ZCARD", "bull:mails:delayed") == 75, body
@@ -391,7 +395,7 @@ def test_deleting_the_stuck_jobs_is_not_called_resolved(server, tmp_path):
         news(watching, 2)
         server.call("DEL", *server.call("KEYS", "bull:mails:*"))
         assert news(watching, 2) == [("resolved", "workers.none", "mails")]
-        assert watching.view.told[0].ending == "Ended by a loss of jobs"
+        assert watching.view.told[0].effective_outcome == "Ended by a loss of jobs"
 
 
 @pytest.mark.slow
@@ -417,13 +421,13 @@ def test_a_round_scans_a_slice_and_still_finds_a_new_queue(server, tmp_path):
 
     with watcher(server, tmp_path) as watching:
         # On a busy machine the first search runs out of time, and later rounds complete it.
-        wait_until(lambda: watching.round().coverage.is_complete, "all keys were searched")
+        wait_until(lambda: watching.run_check().coverage.is_complete, "all keys were searched")
         assert watching.view.coverage.keys_searched >= keys
         server.call("CONFIG", "RESETSTAT")
         server.call_all(waiting("new", 1))
         # Its keys may be anywhere, and the walk's last slice may be a short one.
         for _round in range(keys // known_queues.SLICE + 2):
-            view = watching.round()
+            view = watching.run_check()
             assert "bull:old" in view.queues
             assert scans() <= 30
             assert not [reason for reason in view.unseen if "searched" in reason]

@@ -17,9 +17,11 @@ def test_a_first_week_is_quiet_and_its_incidents_are_told(application, seed):
     score = trial(application, seed, weeks=1)
     assert len(score.false_alarms) <= 3, score.false_alarms  # the goal is for the mean of many
     assert figures([score], weeks=1).alarms_each <= 1.25
-    for told in score.incidents:
-        if told.incident.kind.startswith("rare") or (told.is_large and told.incident.kind in TOTAL):
-            assert told.delay is not None, told
+    for result in score.incidents:
+        if result.incident.kind.startswith("rare") or (
+            result.is_large and result.incident.kind in TOTAL
+        ):
+            assert result.delay is not None, result
 
 
 def test_every_job_that_fails_for_good_is_counted_in_a_digest():
@@ -29,7 +31,9 @@ def test_every_job_that_fails_for_good_is_counted_in_a_digest():
     notices, pending = watch(world, absences, end)
     entries = [*(notice.finding for _at, notice in notices if notice.kind == "digest"), *pending]
     counts = [entry.seen.split()[1] for entry in entries if entry.id == "jobs.failed"]
-    failed = sum(kind == "failed" and at <= end - 1 for at, kind, *_rest in world.events)
+    failed = sum(
+        kind == "failed" and timestamp <= end - 1 for timestamp, kind, *_rest in world.events
+    )
     assert sum(int(count.replace(",", "")) for count in counts) == failed > 100
     assert len(counts) <= 8
 

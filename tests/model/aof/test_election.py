@@ -57,7 +57,7 @@ class Server:
 
     @property
     def holding(self):
-        marks = [at for at, entry in enumerate(self.log) if isinstance(entry, Stamp)]
+        marks = [index for index, entry in enumerate(self.log) if isinstance(entry, Stamp)]
         if not marks:
             return Holding("empty")
         after = len(self.log) - max(marks[-1] + 1, self.base)
@@ -70,8 +70,8 @@ class Server:
 class Deployment:
     """Three model servers under the real rules; each step asserts what the rules promise."""
 
-    def __init__(self, dice, seen):
-        self.dice, self.seen = dice, seen
+    def __init__(self, rng, seen):
+        self.dice, self.seen = rng, seen
         self.servers = [Server(), Server(), Server()]
         self.master, self.named, self.history, self.clock = None, None, 0, 0
 
@@ -87,77 +87,79 @@ class Deployment:
             self.master.log.append(stamps.advance(last, f"{self.history + 1:012x}", self.clock))
 
     def replicate(self):
-        for one in self.servers:
-            if self.master and one.follows:
-                one.log = self.master.log[: self.dice.randint(len(one.log), len(self.master.log))]
+        for server in self.servers:
+            if self.master and server.follows:
+                server.log = self.master.log[
+                    : self.dice.randint(len(server.log), len(self.master.log))
+                ]
 
     def rewrite(self):
-        one = self.dice.choice(self.servers)
-        if one.follows or one is self.master:
-            one.base = len(one.log)
+        server = self.dice.choice(self.servers)
+        if server.follows or server is self.master:
+            server.base = len(server.log)
 
     def freeze_or_kill(self):
-        one = self.dice.choice(self.servers)
-        one.follows = False
-        if one is self.master:
+        server = self.dice.choice(self.servers)
+        server.follows = False
+        if server is self.master:
             self.master = None
-        return one
+        return server
 
     def cut(self):
-        one = self.freeze_or_kill()
-        del one.log[self.dice.randint(one.base, len(one.log)) :]
-        if one.hole not in one.log:
-            one.hole = None
+        server = self.freeze_or_kill()
+        del server.log[self.dice.randint(server.base, len(server.log)) :]
+        if server.hole not in server.log:
+            server.hole = None
 
     def wipe(self):
-        one = self.freeze_or_kill()
-        one.log, one.base, one.hole = [], 0, None
+        server = self.freeze_or_kill()
+        server.log, server.base, server.hole = [], 0, None
 
     def damage(self):
-        one = self.freeze_or_kill()
-        if one.writes and one.hole is None:
-            one.hole = self.dice.choice(sorted(one.writes))
+        server = self.freeze_or_kill()
+        if server.writes and server.hole is None:
+            server.hole = self.dice.choice(sorted(server.writes))
 
     def fail_over(self):
         """Sentinels promote any replica that runs, however stale."""
-        if able := [one for one in self.servers if one.follows]:
+        if able := [server for server in self.servers if server.follows]:
             self.promote(self.dice.choice(able))
 
     def promote(self, chosen):
-        for one in self.servers:
-            one.follows = False
+        for server in self.servers:
+            server.follows = False
         self.master, self.named, chosen.was_master = chosen, self.servers.index(chosen), True
         self.history += 1
         self.stamp()
 
     def rejoin(self):
-        one = self.dice.choice(self.servers)
-        if self.master is None or one is self.master or one.follows:
+        server = self.dice.choice(self.servers)
+        if self.master is None or server is self.master or server.follows:
             return
-        is_covered = covers(self.master.holding.stamp, one.holding)
+        is_covered = covers(self.master.holding.stamp, server.holding)
         self.seen["replaced" if is_covered else "kept"] += 1
-        assert not is_covered or one.writes <= self.master.writes
-        one.log, one.base = list(self.master.log), len(self.master.log)
-        one.follows, one.was_master, one.hole = True, False, None
+        assert not is_covered or server.writes <= self.master.writes
+        server.log, server.base = list(self.master.log), len(self.master.log)
+        server.follows, server.was_master, server.hole = True, False, None
 
     def cold_start(self):
-        winner = elect([one.holding for one in self.servers], self.named)
+        winner = elect([server.holding for server in self.servers], self.named)
         self.seen["undecided" if winner is None else "elected"] += 1
-        whole = [one for one in self.servers if one.holding.state == "whole"]
-        if others := foreign([one.holding for one in self.servers]):  # all was lost once
+        intact = [server for server in self.servers if server.holding.state == "whole"]
+        if others := foreign([server.holding for server in self.servers]):  # all was lost once
             assert winner not in others
             return
         if winner is None:
-            assert len(whole) < 2
-            assert any(one.hole for one in self.servers)
+            assert len(intact) < 2
+            assert any(server.hole for server in self.servers)
             return
         best = self.servers[winner]
         assert best.hole is None
-        for one in whole:
-            if len(one.log) > len(best.log) and one.log[: len(best.log)] == best.log:
+        for server in intact:
+            if len(server.log) > len(best.log) and server.log[: len(best.log)] == best.log:
                 # Only writes that a base hides can put another further along the same history.
-                assert not one.holding.is_exact
-                assert one.holding.stamp == best.holding.stamp
+                assert not server.holding.is_exact
+                assert server.holding.stamp == best.holding.stamp
         self.promote(best)
 
 
@@ -172,9 +174,9 @@ STEPS = {
 def test_no_fault_sequence_discards_writes_or_elects_a_stale_member():
     seen = Counter()
     for seed in range(1000):
-        dice = Random(seed)  # noqa: S311  a seed
-        deployment = Deployment(dice, seen)
-        for step in dice.choices(list(STEPS), list(STEPS.values()), k=120):
+        rng = Random(seed)  # noqa: S311  a seed
+        deployment = Deployment(rng, seen)
+        for step in rng.choices(list(STEPS), list(STEPS.values()), k=120):
             step(deployment)
     assert min(seen[outcome] for outcome in ("replaced", "kept", "elected", "undecided")) > 100
 

@@ -22,20 +22,20 @@ EMPTY = (
 def test_truncates_only_interrupted_writes(scan):
     if scan.tail is Tail.NONE:
         assert guard.decide("incr", scan, last=True) is None
-    elif scan.tail is Tail.CORRUPT or scan.excess > MAX_CUT:
-        with pytest.raises(DataError) as refused:
+    elif scan.tail is Tail.CORRUPT or scan.tail_size > MAX_CUT:
+        with pytest.raises(DataError) as exc_info:
             guard.decide("incr", scan, last=True)
-        assert f" && truncate -c -s {scan.safe_end} incr\n" in refused.value.do
+        assert f" && truncate -c -s {scan.safe_end} incr\n" in exc_info.value.do
     else:
         cut = guard.decide("incr", scan, last=True)
-        assert cut == CutTail("incr", scan.safe_end, scan.excess, scan.tail)
+        assert cut == CutTail("incr", scan.safe_end, scan.tail_size, scan.tail)
 
 
 @pytest.mark.parametrize("tail", [tail for tail in Tail if tail not in {Tail.NONE, Tail.CORRUPT}])
 def test_an_earlier_file_is_never_cut(tail):
-    with pytest.raises(DataError) as refused:
+    with pytest.raises(DataError) as exc_info:
         guard.decide("incr", Scan(10, 5, tail, 10), last=False)
-    assert refused.value.code == "data.torn_earlier"
+    assert exc_info.value.code == "data.torn_earlier"
 
 
 def test_recognises_temporary_files():

@@ -9,12 +9,12 @@ from sturdis.model.aof.resp import EXEC, MULTI, Span, layout
 pytestmark = pytest.mark.pure
 
 arguments = st.lists(st.binary(max_size=20), min_size=1, max_size=4).filter(
-    lambda words: words[0].upper() not in (b"MULTI", b"EXEC")
+    lambda args: args[0].upper() not in (b"MULTI", b"EXEC")
 )
 
 
 def command(words):
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(one), one) for one in words)
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in words)
 
 
 commands = arguments.map(command)
@@ -28,9 +28,9 @@ units = st.lists(commands | transactions, max_size=6)
 @given(units, st.booleans())
 def test_units_are_found_where_they_were_written(written, stamped):
     stamp = b"#TS:1764000000\r\n" if stamped else b""
-    found = layout(b"".join(stamp + one for one in written)).units
-    content = b"".join(stamp + one for one in written)
-    assert [content[one.start : one.end] for one in found] == written
+    spans = layout(b"".join(stamp + unit for unit in written)).units
+    content = b"".join(stamp + unit for unit in written)
+    assert [content[unit.start : unit.end] for unit in spans] == written
 
 
 @pytest.mark.slow
@@ -38,20 +38,22 @@ def test_units_are_found_where_they_were_written(written, stamped):
 def test_truncated_unit_is_omitted(written, data):
     content = b"".join(written)
     cut = data.draw(st.integers(0, len(content)))
-    whole = [one for one in layout(content).units if one.end <= cut]
-    assert [*layout(content[:cut]).units] == whole
+    complete = [unit for unit in layout(content).units if unit.end <= cut]
+    assert [*layout(content[:cut]).units] == complete
 
 
 @given(arguments)
 def test_frame_is_all_bytes_except_arguments(words):
     content = command(words)
-    framed = set(layout(content).frame_bytes(0))
-    assert bytes(content[at] for at in range(len(content)) if at not in framed) == b"".join(words)
+    framed = set(layout(content).get_framing_offsets(0))
+    assert bytes(
+        content[offset] for offset in range(len(content)) if offset not in framed
+    ) == b"".join(words)
 
 
 def test_the_unit_of_a_byte_is_its_transaction():
     content = command([b"SET", b"a", b"1"]) + MULTI + command([b"INCR", b"n"]) + EXEC
-    found = layout(content)
+    parsed = layout(content)
     start = len(command([b"SET", b"a", b"1"]))
-    assert found.unit_at(start + len(MULTI) + 3) == Span(start, len(content))
-    assert found.unit_at(len(content)) is None
+    assert parsed.unit_at(start + len(MULTI) + 3) == Span(start, len(content))
+    assert parsed.unit_at(len(content)) is None

@@ -23,8 +23,8 @@ Moment = Mapping[str, tuple[bytes, int]]
 
 
 def moment(parts: Path) -> Moment:
-    found = (path for path in parts.iterdir() if not path.name.startswith("temp-"))
-    return {path.name: (path.read_bytes(), path.stat().st_mtime_ns) for path in found}
+    paths = (path for path in parts.iterdir() if not path.name.startswith("temp-"))
+    return {path.name: (path.read_bytes(), path.stat().st_mtime_ns) for path in paths}
 
 
 def moments(server: Server, parts: Path) -> Iterator[Moment]:
@@ -52,7 +52,7 @@ def copies(seen: list[Moment], *, backwards: bool) -> Iterator[tuple[int, Moment
         later = range(first, len(seen))
         for times in itertools.combinations_with_replacement(later, len(names)):
             taken = zip(names, times, strict=True)
-            yield first, {name: seen[at][name] for name, at in taken if name in seen[at]}
+            yield first, {name: seen[index][name] for name, index in taken if name in seen[index]}
 
 
 def write(parts: Path, files: Moment, *, with_times: bool) -> None:
@@ -74,7 +74,7 @@ def test_incomplete_live_copy_is_never_started(server, tmp_path):
             seen.append(files)
             written.append(keys(run))
     accepted: dict[tuple[tuple[str, bytes], ...], int] = {}
-    refused, copied = 0, tmp_path / "copied"
+    rejected_count, copied = 0, tmp_path / "copied"
     for backwards, with_times in itertools.product((False, True), repeat=2):
         for listed, files in copies(seen, backwards=backwards):
             shutil.rmtree(copied, ignore_errors=True)
@@ -84,8 +84,8 @@ def test_incomplete_live_copy_is_never_started(server, tmp_path):
                 content = tuple((name, text) for name, (text, _time) in sorted(files.items()))
                 accepted[content] = max(listed, accepted.get(content, 0))
             except DataError:
-                refused += 1
-    assert refused, "old files with a newer manifest"
+                rejected_count += 1
+    assert rejected_count, "old files with a newer manifest"
     for number, (content, listed) in enumerate(accepted.items()):
         copied = tmp_path / f"started{number}"
         write(copied / "appendonlydir", {n: (text, 0) for n, text in content}, with_times=False)

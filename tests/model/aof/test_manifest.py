@@ -24,12 +24,12 @@ def manifests(draw: st.DrawFn) -> Manifest:
     """Give a manifest that servers could have written."""
     rising = sorted(draw(st.sets(st.integers(1, 2**63 - 1), max_size=4)))
     increments = [
-        ManifestEntry(draw(NAMES), one, FileKind.INCREMENT, draw(PAIRS)) for one in rising
+        ManifestEntry(draw(NAMES), sequence, FileKind.INCREMENT, draw(PAIRS)) for sequence in rising
     ]
     before = [ManifestEntry(draw(NAMES), draw(st.integers(1, 9)), FileKind.HISTORY)]
     base = [ManifestEntry(draw(NAMES), draw(st.integers(1, 9)), FileKind.BASE, draw(PAIRS))]
-    some = draw(st.booleans())
-    return Manifest((*(base if some else ()), *before, *increments))
+    has_base = draw(st.booleans())
+    return Manifest((*(base if has_base else ()), *before, *increments))
 
 
 @pytest.mark.slow
@@ -48,11 +48,11 @@ def test_server_manifest_round_trips_byte_for_byte():
     read = manifest.parse(text)
     assert read.write() == text
     assert read.base == ManifestEntry(b"appendonly.aof.2.base.rdb", 2, FileKind.BASE)
-    assert [one.name for one in read.increments] == [
+    assert [entry.name for entry in read.increments] == [
         b"appendonly.aof.3.incr.aof",
         b"a name.4.incr.aof",
     ]
-    assert read.loaded == (read.base, *read.increments)
+    assert read.active_files == (read.base, *read.increments)
 
 
 @pytest.mark.parametrize(

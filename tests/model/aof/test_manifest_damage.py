@@ -19,9 +19,9 @@ MANIFEST = "appendonlydir/appendonly.aof.manifest"
 
 def damaged(text: bytes) -> Iterator[bytes]:
     """Give the manifest with one bit wrong, one byte changed or lost, or one line lost or twice."""
-    for at in range(len(text)):
-        before, behind = text[:at], text[at + 1 :]
-        yield from (before + bytes([text[at] ^ 1 << bit]) + behind for bit in range(8))
+    for offset in range(len(text)):
+        before, behind = text[:offset], text[offset + 1 :]
+        yield from (before + bytes([text[offset] ^ 1 << bit]) + behind for bit in range(8))
         yield from (before + new + behind for new in (b"", b"\n", b"#", b" ", b"0", b"1", b"9"))
         yield before
     lines = text.splitlines(keepends=True)
@@ -34,16 +34,16 @@ def accepted(data: Path) -> list[bytes]:
     """Give one damaged manifest of each meaning that the guard accepts."""
     path = data / MANIFEST
     text = path.read_bytes()
-    found: dict[object, bytes] = {}
+    manifests: dict[object, bytes] = {}
     for other in damaged(text):
         with contextlib.suppress(DataError, ManifestError):
             meaning = tuple((e.name, e.sequence, e.kind) for e in parse(other).entries)
-            if meaning not in found:
+            if meaning not in manifests:
                 path.write_bytes(other)
                 aof_guard.read_manifest(data, path.parent)
-                found[meaning] = other
+                manifests[meaning] = other
     path.write_bytes(text)
-    return list(found.values())
+    return list(manifests.values())
 
 
 @pytest.mark.slow
@@ -59,9 +59,9 @@ def test_accepted_manifest_never_loses_data(rewrites, server, tmp_path):
             run.call("SET", ending, "v")
         written = keys(run)
         run.kill()
-    found = accepted(data)
-    assert found, "the manifest that is whole"
-    for number, text in enumerate(found):
+    manifests = accepted(data)
+    assert manifests, "the manifest that is whole"
+    for number, text in enumerate(manifests):
         copied = tmp_path / str(number)
         shutil.copytree(data, copied)
         (copied / MANIFEST).write_bytes(text)

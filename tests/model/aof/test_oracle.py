@@ -23,10 +23,10 @@ pytestmark = [
 
 def good_up_to(path: Path) -> int:
     """Give the offset that redis-check-aof calls good."""
-    answer = subprocess.run([str(CHECKER), path], capture_output=True, text=True, check=False)
-    found = re.search(r"ok_up_to=(\d+)", answer.stdout)
-    assert found, answer
-    return int(found[1])
+    result = subprocess.run([str(CHECKER), path], capture_output=True, text=True, check=False)
+    match = re.search(r"ok_up_to=(\d+)", result.stdout)
+    assert match, result
+    return int(match[1])
 
 
 @pytest.mark.slow
@@ -36,16 +36,16 @@ def test_safe_end_matches_redis_check_aof(server, tmp_path):
     with running("--data", str(data), "--server", server) as up:
         for number in range(3):
             up.cli("eval", "for i=1,9 do redis.call('set', i, ARGV[1]) end", "0", f"v{number}")
-            answer = sturdis("verify", up.url)
-            assert answer.returncode == 0, answer.stdout
-    whole = (data / INCREMENT).read_bytes()
-    assert scan([whole]) == Scan(len(whole), len(whole), Tail.NONE, len(whole))
-    assert whole.count(b"\r\nMULTI\r\n") > 10
-    for cut in random.Random(SEED).sample(range(1, len(whole)), 50):  # noqa: S311  not secret
+            result = sturdis("verify", up.url)
+            assert result.returncode == 0, result.stdout
+    content = (data / INCREMENT).read_bytes()
+    assert scan([content]) == Scan(len(content), len(content), Tail.NONE, len(content))
+    assert content.count(b"\r\nMULTI\r\n") > 10
+    for cut in random.Random(SEED).sample(range(1, len(content)), 50):  # noqa: S311  not secret
         path = tmp_path / "cut.aof"
-        path.write_bytes(whole[:cut])
-        seen = scan([whole[:cut]])
-        if (last := whole[:cut].rpartition(b"\n")[2]).startswith(b"#"):
+        path.write_bytes(content[:cut])
+        seen = scan([content[:cut]])
+        if (last := content[:cut].rpartition(b"\n")[2]).startswith(b"#"):
             # to the checker and to servers an annotation without its end is whole; the next
             # write then becomes a part of it
             assert good_up_to(path) in (cut, seen.safe_end), last

@@ -28,19 +28,19 @@ def boundary(units: list[bytes], cut: int) -> int:
 @pytest.mark.slow
 @given(UNITS, st.data())
 def test_safe_end_follows_the_last_complete_unit(units, data):
-    whole = b"".join(units)
-    cut = data.draw(st.integers(0, len(whole)))
-    seen = scan([whole[:cut]])
-    assert seen.safe_end == boundary(units, cut)
-    assert (seen.tail is Tail.NONE) is (seen.safe_end == cut)
+    content = b"".join(units)
+    cut = data.draw(st.integers(0, len(content)))
+    result = scan([content[:cut]])
+    assert result.safe_end == boundary(units, cut)
+    assert (result.tail is Tail.NONE) is (result.safe_end == cut)
 
 
 @given(UNITS, st.data())
 @settings(max_examples=30, deadline=None)
 def test_fast_regex_gives_the_same_result(units, data):
-    whole = b"".join(units)
-    cut = data.draw(st.integers(0, len(whole)))
-    slow, fast = scan([whole[:cut]]), scan([BIG, whole[:cut]])
+    content = b"".join(units)
+    cut = data.draw(st.integers(0, len(content)))
+    slow, fast = scan([content[:cut]]), scan([BIG, content[:cut]])
     assert fast == Scan(
         slow.size + len(BIG), slow.safe_end + len(BIG), slow.tail, slow.fault + len(BIG)
     )
@@ -49,39 +49,39 @@ def test_fast_regex_gives_the_same_result(units, data):
 @pytest.mark.slow
 @given(UNITS, st.binary(max_size=30), CUTS)
 def test_chunking_does_not_change_the_result(units, rest, cuts):
-    whole = b"".join(units) + rest
-    assert scan(pieces(whole, cuts)) == scan([whole])
+    content = b"".join(units) + rest
+    assert scan(pieces(content, cuts)) == scan([content])
 
 
 @pytest.mark.slow
 @given(UNITS, st.integers(1, 300), st.data())
 def test_trailing_zeros_are_reported_and_truncated(units, count, data):
-    whole = b"".join(units)
-    cut = data.draw(st.integers(0, len(whole)))
-    seen = scan([whole[:cut] + b"\0" * count])
+    content = b"".join(units)
+    cut = data.draw(st.integers(0, len(content)))
+    result = scan([content[:cut] + b"\0" * count])
     # inside an argument zero bytes are bytes like others
-    assert seen.safe_end >= boundary(units, cut)
-    assert seen.tail is not Tail.NONE or seen.safe_end == seen.size
+    assert result.safe_end >= boundary(units, cut)
+    assert result.tail is not Tail.NONE or result.safe_end == result.size
 
 
 @pytest.mark.slow
 @given(UNITS, UNITS, st.sampled_from([b"*0\r\n", b"\r\n", b"$1\r\n", b"+OK\r\n", b"\0*"]))
 def test_locates_invalid_bytes(before, behind, odd):
-    whole = b"".join(before)
-    seen = scan([whole, odd, b"".join(behind), b"."])
-    assert (seen.safe_end, seen.tail) == (len(whole), Tail.CORRUPT)
-    assert len(whole) <= seen.fault < len(whole) + len(odd)
+    content = b"".join(before)
+    result = scan([content, odd, b"".join(behind), b"."])
+    assert (result.safe_end, result.tail) == (len(content), Tail.CORRUPT)
+    assert len(content) <= result.fault < len(content) + len(odd)
 
 
 def test_classifies_every_truncation_of_a_transaction():
     block = MULTI + SET + EXEC
     for cut in range(1, len(block)):
-        seen = scan([SET, block[:cut]])
+        result = scan([SET, block[:cut]])
         kind = Tail.TORN_COMMAND if cut < len(MULTI) else Tail.OPEN_TRANSACTION
-        assert seen == Scan(len(SET) + cut, len(SET), kind, len(SET) + cut), cut
-        seen = scan([SET, block[:cut], bytes(100)])
-        assert seen == Scan(len(SET) + cut + 100, len(SET), Tail.NULS, seen.fault), cut
-        assert len(SET) + cut <= seen.fault <= len(SET) + cut + len(b"MULTI")
+        assert result == Scan(len(SET) + cut, len(SET), kind, len(SET) + cut), cut
+        result = scan([SET, block[:cut], bytes(100)])
+        assert result == Scan(len(SET) + cut + 100, len(SET), Tail.NULS, result.fault), cut
+        assert len(SET) + cut <= result.fault <= len(SET) + cut + len(b"MULTI")
 
 
 @pytest.mark.parametrize(
@@ -134,14 +134,14 @@ def test_later_writes_are_not_part_of_an_open_transaction():
 def test_corrupt_length_is_not_mistaken_for_a_torn_write():
     damaged = SET + SET.replace(b"$1\r\nk", b"$991\r\nk")
     assert scan([damaged]).tail is Tail.TORN_COMMAND
-    seen = scan([damaged, SET])
-    assert (seen.safe_end, seen.tail, seen.fault) == (len(SET), Tail.CORRUPT, len(damaged))
+    result = scan([damaged, SET])
+    assert (result.safe_end, result.tail, result.fault) == (len(SET), Tail.CORRUPT, len(damaged))
 
 
 def test_long_argument_is_buffered_once():
     chunk = bytes(1 << 16)
     many = 512  # 32 MiB; joined at every chunk, 8 GiB would be copied
     head = b"*2\r\n$3\r\nSET\r\n$%d\r\n" % (many * len(chunk))
-    seen = scan(itertools.chain([head], itertools.repeat(chunk, many), [b"\r\n"]))
-    assert (seen.tail, seen.safe_end) == (Tail.NONE, seen.size)
+    result = scan(itertools.chain([head], itertools.repeat(chunk, many), [b"\r\n"]))
+    assert (result.tail, result.safe_end) == (Tail.NONE, result.size)
     assert resp.CRLF == b"\r\n"

@@ -44,18 +44,18 @@ def test_sentinel_connection_names_only_sentinels():
     assert connection.typescript(login).count("process.env.REDIS_PASSWORD") == 2
     code = connection.python(login)
     compile(code, "printed", "exec")
-    for shown in (code, connection.typescript(login), connection.variables(login)):
-        assert "redis-1" in shown
-        assert "master:3" not in shown
+    for output in (code, connection.typescript(login), connection.variables(login)):
+        assert "redis-1" in output
+        assert "master:3" not in output
     assert "REDIS_SENTINELS=h:1,i:2\n" in connection.variables(login)
 
 
 def test_printed_address_is_escaped_as_a_literal():
     login = Login(address.parse("rediss://it's%22me%5C:pw@h:1/2"), needs_password=True)
-    shown = connection.typescript(login)
-    assert "  username: 'it\\'s\\\"me\\\\'," in shown
-    assert "  db: 2,\n" in shown
-    assert "  password: process.env.REDIS_PASSWORD,\n  tls: {},\n" in shown
+    output = connection.typescript(login)
+    assert "  username: 'it\\'s\\\"me\\\\'," in output
+    assert "  db: 2,\n" in output
+    assert "  password: process.env.REDIS_PASSWORD,\n  tls: {},\n" in output
     code = connection.python(login)
     compile(code, "printed", "exec")
     assert '        username="it\'s\\"me\\\\",\n' in code
@@ -64,9 +64,11 @@ def test_printed_address_is_escaped_as_a_literal():
 
 def test_variables_name_the_secret_of_a_deployment_and_no_password():
     host = address.parse("redis://:secret@redis.redis.svc.cluster.local").without_login()
-    shown = connection.variables(
+    output = connection.variables(
         Login(host, needs_password=True, secret="redis-passwords", secret_key="password")
     )
-    assert "secretKeyRef: {name: redis-passwords, key: password}" in shown
-    shown = connection.variables(Login(host, needs_password=True))
-    assert shown.startswith("REDIS_URL=redis://redis.redis.svc.cluster.local:6379\nREDIS_PASSWORD=")
+    assert "secretKeyRef: {name: redis-passwords, key: password}" in output
+    output = connection.variables(Login(host, needs_password=True))
+    assert output.startswith(
+        "REDIS_URL=redis://redis.redis.svc.cluster.local:6379\nREDIS_PASSWORD="
+    )

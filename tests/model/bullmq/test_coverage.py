@@ -26,28 +26,28 @@ WITHOUT_COVERAGE = {"named_queues"}
 def searches_without_coverage(path: Path) -> set[str]:
     nodes = list(ast.walk(ast.parse(path.read_text())))
     imports = [
-        (one, alias) for one in nodes if isinstance(one, ast.ImportFrom) for alias in one.names
+        (node, alias) for node in nodes if isinstance(node, ast.ImportFrom) for alias in node.names
     ]
     modules = {
         alias.asname or alias.name
-        for one, alias in imports
-        if (one.module, alias.name) == ("sturdis.access.bullmq", "queues")
+        for node, alias in imports
+        if (node.module, alias.name) == ("sturdis.access.bullmq", "queues")
     }
-    used = {alias.name for one, alias in imports if one.module == "sturdis.access.bullmq.queues"}
-    attributes = (one for one in nodes if isinstance(one, ast.Attribute))
-    used |= {one.attr for one in attributes if ast.unparse(one.value) in modules}
+    used = {alias.name for node, alias in imports if node.module == "sturdis.access.bullmq.queues"}
+    attributes = (node for node in nodes if isinstance(node, ast.Attribute))
+    used |= {node.attr for node in attributes if ast.unparse(node.value) in modules}
     return used & WITHOUT_COVERAGE
 
 
 @pytest.mark.slow
 def test_no_verb_searches_without_coverage():
-    found = {
+    searches = {
         str(path.relative_to(SOURCE)): names
         for path in SOURCE.rglob("*.py")
         if (names := searches_without_coverage(path))
     }
     # The exporter walks without end, and publishes its coverage as metrics.
-    assert found.keys() == {"access/metrics/source.py", "former/searches.py"}
+    assert searches.keys() == {"access/metrics/source.py", "former/searches.py"}
 
 
 def test_every_gap_makes_a_coverage_incomplete_and_is_named():
@@ -107,6 +107,6 @@ def test_the_nearest_name_is_suggested(typed, asked):
 
 
 def test_rejects_address_as_queue_name_without_leaking_its_password():
-    with pytest.raises(UsageError) as raised:
+    with pytest.raises(UsageError) as exc_info:
         queues.named("redis://:secret@host:6379")
-    assert "secret" not in f"{raised.value.what} {raised.value.why} {raised.value.do}"
+    assert "secret" not in f"{exc_info.value.what} {exc_info.value.why} {exc_info.value.do}"

@@ -49,12 +49,12 @@ def test_runnable_or_unknown_keys_are_not_leaks(job):
     ],
 )
 def test_a_legacy_repeatable_is_read_from_its_key(member, shown, end_ms):
-    scheduler = Scheduler.of(member, 1, {})
+    scheduler = Scheduler.from_hash(member, 1, {})
     assert (str(scheduler), scheduler.end_ms, scheduler.has_template) == (shown, end_ms, False)
 
 
 def test_the_limit_of_a_legacy_repeatable_is_read_from_its_last_job():
-    scheduler = Scheduler.of(b"sync::::5000", 1, {})
+    scheduler = Scheduler.from_hash(b"sync::::5000", 1, {})
     for count, expected in ((3, None), (2, Kind.SCHEDULER_DEAD)):
         last = ScheduledJob(
             b"", is_finished=True, options=b'{"repeat":{"limit":3,"count":%d}}' % count
@@ -64,9 +64,11 @@ def test_the_limit_of_a_legacy_repeatable_is_read_from_its_last_job():
 
 def test_repeatables_are_similar_only_with_the_same_data():
     members = {b"a::::0 3 * * *": b"1", b"a::::0 4 * * *": b"1", b"a::::0 5 * * *": b"2"}
-    running = [(Scheduler.of(m, 1, {}), ScheduledJob(m, data=data)) for m, data in members.items()]
-    found = {one.pattern: kind for one, kind in duplicates(running)}
-    assert found == dict.fromkeys([b"0 3 * * *", b"0 4 * * *"], Kind.SCHEDULER_SIMILAR)
+    running = [
+        (Scheduler.from_hash(m, 1, {}), ScheduledJob(m, data=data)) for m, data in members.items()
+    ]
+    kinds = {scheduler.pattern: kind for scheduler, kind in duplicates(running)}
+    assert kinds == dict.fromkeys([b"0 3 * * *", b"0 4 * * *"], Kind.SCHEDULER_SIMILAR)
 
 
 NIGHTLY = {b"name": b"sync", b"pattern": b"0 3 * * *"}
@@ -74,16 +76,16 @@ UUIDS = [b"0b7f6c1e-2d4a-4c58-9e3b-00000000000%d" % number for number in (1, 2)]
 
 
 def upserted(name: bytes) -> tuple[Scheduler, ScheduledJob]:
-    return Scheduler.of(name, 1, NIGHTLY | {b"ic": b"1"}), ScheduledJob(name)
+    return Scheduler.from_hash(name, 1, NIGHTLY | {b"ic": b"1"}), ScheduledJob(name)
 
 
 def of_bull(key: bytes) -> tuple[Scheduler, ScheduledJob]:
-    return Scheduler.of(key, 1, {}), ScheduledJob(key)
+    return Scheduler.from_hash(key, 1, {}), ScheduledJob(key)
 
 
 def hashed(digit: bytes, job_id: bytes = b"") -> tuple[Scheduler, ScheduledJob]:
     options = b'{"repeat":{"jobId":"%s"}}' % job_id if job_id else b"{}"
-    return Scheduler.of(digit * 32, 1, NIGHTLY), ScheduledJob(digit, options=options)
+    return Scheduler.from_hash(digit * 32, 1, NIGHTLY), ScheduledJob(digit, options=options)
 
 
 @pytest.mark.parametrize(
@@ -105,16 +107,16 @@ def hashed(digit: bytes, job_id: bytes = b"") -> tuple[Scheduler, ScheduledJob]:
     ],
 )
 def test_custom_id_distinguishes_schedulers(running, kind):
-    assert [found for _one, found in duplicates(running)] == ([kind] * 2 if kind else [])
+    assert [actual for _scheduler, actual in duplicates(running)] == ([kind] * 2 if kind else [])
 
 
 @pytest.mark.parametrize("kind", Kind)
 def test_each_suggested_repair_has_a_step_and_unread_queues_have_none(kind):
     problem = Problem(kind, QUEUE, 2, ("7",), related=QUEUE)
     assert not {"|", "{"} & {*problem.summary}
-    for words, _note in problem.cure:
-        if words[1:2] == ("repair",) and kind is not Kind.QUEUE_REMAINS:
-            option, value = (*words[3:], True, True)[:2]
-            choices = Choices(**{option[2:].replace("-", "_"): value}) if words[3:] else Choices()
+    for args, _note in problem.fixes:
+        if args[1:2] == ("repair",) and kind is not Kind.QUEUE_REMAINS:
+            option, value = (*args[3:], True, True)[:2]
+            choices = Choices(**{option[2:].replace("-", "_"): value}) if args[3:] else Choices()
             assert len(plan([problem], choices).steps) == 1
             assert not plan([problem], choices, partial=[QUEUE]).steps

@@ -97,7 +97,7 @@ def test_a_name_with_a_colon_names_its_own_queue_and_workers():
     """Bull and BullMQ 1 to 4 allow one; nothing in the keys says where the prefix ends."""
     queue = queues.named_by(b"bull:a:b:meta")
     assert queue is not None
-    assert (queue.short, MAILS.short) == ("bull:a:b", "mails")
-    assert queues.named(queue.short).base == queue.base
+    assert (queue.short_name, MAILS.short_name) == ("bull:a:b", "mails")
+    assert queues.named(queue.short_name).base == queue.base
     assert f"bull:{b64encode(b'a:b').decode()}" in queue.worker_names
     assert f"bull:a:{b64encode(b'b').decode()}" in queue.worker_names

@@ -81,9 +81,9 @@ def test_statuses_codes_and_names_stay(template, values):
     ],
 )
 def test_random_ids_are_masked(prefix, alphabet, length):
-    chance = random.Random(1)  # noqa: S311
-    ids = [prefix + "".join(chance.choices(alphabet, k=length)) for _ in range(2_000)]
-    ids += [str(uuid.UUID(int=chance.getrandbits(128))) for _ in range(100)]
+    rng = random.Random(1)  # noqa: S311
+    ids = [prefix + "".join(rng.choices(alphabet, k=length)) for _ in range(2_000)]
+    ids += [str(uuid.UUID(int=rng.getrandbits(128))) for _ in range(100)]
     missed = [job for job in ids if signature(f"No user {job} here") != "No user * here"]
     assert len(missed) <= len(ids) // 200  # a few look like words
 

@@ -66,25 +66,27 @@ class Base:
 @cache
 def write(server: str) -> Base:
     """Let a server write its RDB. The same for each test, which must not change it."""
-    with _serve(server, {}) as (life, folder):
+    with _serve(server, {}) as (instance, folder):
         for phase in range(2):
-            obeying.obey(life.socket, orders.phase(1, phase))
-        jobs = _rewrite(life, folder)
+            obeying.obey(instance.socket, orders.phase(1, phase))
+        jobs = _rewrite(instance, folder)
         for database in DATABASES:
-            _fill(_client(life, database), database)
-        data = _rewrite(life, folder)
-        life.link.config_set("maxmemory-policy", "allkeys-lfu")
-        with_frequencies = _rewrite(life, folder)
-        life.link.config_set("maxmemory-policy", "allkeys-lru")
-        with_idle_times = _rewrite(life, folder)
-        return Base(jobs, data, _elements(life), _digests(life), with_frequencies, with_idle_times)
+            _fill(_client(instance, database), database)
+        data = _rewrite(instance, folder)
+        instance.link.config_set("maxmemory-policy", "allkeys-lfu")
+        with_frequencies = _rewrite(instance, folder)
+        instance.link.config_set("maxmemory-policy", "allkeys-lru")
+        with_idle_times = _rewrite(instance, folder)
+        return Base(
+            jobs, data, _elements(instance), _digests(instance), with_frequencies, with_idle_times
+        )
 
 
 def load(server: str, data: bytes) -> Mapping[Key, bytes]:
     """Start a server on an RDB, and return the digests of what it loads."""
     manifest = f"file {BASE} seq 1 type b\n".encode()
-    with _serve(server, {MANIFEST: manifest, BASE: data}) as (life, _folder):
-        return _digests(life)
+    with _serve(server, {MANIFEST: manifest, BASE: data}) as (instance, _folder):
+        return _digests(instance)
 
 
 @contextlib.contextmanager
@@ -98,21 +100,21 @@ def _serve(server: str, files: Mapping[str, bytes]) -> Iterator[tuple[Serving, P
             settings = ()
         for name, content in files.items():
             (folder / name).write_bytes(content)
-        with serving.serving(server, Path(home), *settings) as life:
-            assert isinstance(life, Serving), life
-            yield life, folder
+        with serving.serving(server, Path(home), *settings) as instance:
+            assert isinstance(instance, Serving), instance
+            yield instance, folder
 
 
-def _client(life: Serving, database: int) -> Any:
-    return redis.Redis(unix_socket_path=life.socket, db=database)
+def _client(instance: Serving, database: int) -> Any:
+    return redis.Redis(unix_socket_path=instance.socket, db=database)
 
 
-def _rewrite(life: Serving, folder: Path) -> bytes:
+def _rewrite(instance: Serving, folder: Path) -> bytes:
     if (folder.parent / SINGLE_FILE).exists():
-        life.link.save()
+        instance.link.save()
         return (folder.parent / SNAPSHOT).read_bytes()
     before = set(folder.glob("*.rdb"))
-    life.link.bgrewriteaof()
+    instance.link.bgrewriteaof()
     wait_until(lambda: bool(set(folder.glob("*.rdb")) - before), "a new base")
     (path,) = set(folder.glob("*.rdb")) - before
     return path.read_bytes()
@@ -128,7 +130,7 @@ def _fill(client: Any, database: int) -> None:
         client.rpush(f"list:{name}", *texts, -7, 130, 5_000, -70_000, 2**31, 2**62)
         client.sadd(f"set:{name}", *texts)
         client.sadd(f"numbers:{name}", *(number * 1_000 for number in range(count)))
-        client.zadd(f"sorted:{name}", {text: at / 2 for at, text in enumerate(texts)})
+        client.zadd(f"sorted:{name}", {text: index / 2 for index, text in enumerate(texts)})
         client.hset(f"hash:{name}", mapping=dict.fromkeys(texts, "{}"))
     client.sadd("numbers:wide", 1, 2**40, -(2**50))
     client.zadd("sorted:many", {"first": "-inf", "last": "inf"})
@@ -143,9 +145,9 @@ def _fill(client: Any, database: int) -> None:
             client.execute_command("HPEXPIRE", name, 10 * DAY, "FIELDS", 1, f"{name[5:]}-1")
     if "VADD" in commands:
         client.execute_command("VADD", "vectors", "VALUES", 2, 0.5, 1.5, "element")
-    for words in NEWER_COMMANDS:
-        if words[0] in commands:
-            client.execute_command(*words)
+    for args in NEWER_COMMANDS:
+        if args[0] in commands:
+            client.execute_command(*args)
     if database == 0 and "FUNCTION" in commands:
         code = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
         client.execute_command("FUNCTION", "LOAD", code)
@@ -157,19 +159,19 @@ def _keys(client: Any) -> list[bytes]:
     return [key for key in left if left[key] == -1 or left[key] >= DAY]
 
 
-def _digests(life: Serving) -> dict[Key, bytes]:
+def _digests(instance: Serving) -> dict[Key, bytes]:
     digests = {}
     for database in DATABASES:
-        client = _client(life, database)
+        client = _client(instance, database)
         for key in _keys(client):
             (digests[database, key],) = client.execute_command("DEBUG", "DIGEST-VALUE", key)
     return digests
 
 
-def _elements(life: Serving) -> dict[Key, list[bytes]]:
-    found = {}
+def _elements(instance: Serving) -> dict[Key, list[bytes]]:
+    elements = {}
     for database in DATABASES:
-        client = _client(life, database)
+        client = _client(instance, database)
         read = {
             b"string": lambda key: [client.get(key)],  # noqa: B023  called in this turn
             b"list": lambda key: client.lrange(key, 0, -1),  # noqa: B023
@@ -179,5 +181,5 @@ def _elements(life: Serving) -> dict[Key, list[bytes]]:
         }
         for key in _keys(client):
             if reader := read.get(client.type(key)):
-                found[database, key] = sorted(reader(key))
-    return found
+                elements[database, key] = sorted(reader(key))
+    return elements

@@ -10,18 +10,18 @@ from sturdis.model.rdb.salvage import salvage
 PAGE, SECTOR = 4096, 512
 
 
-def _replace(data: bytes, rnd: random.Random, size: int, content: Callable[[int], bytes]) -> bytes:
-    at = rnd.randrange(0, len(data), size)
-    new = content(len(data[at : at + size]))
-    return data[:at] + new + data[at + size :]
+def _replace(data: bytes, rng: random.Random, size: int, content: Callable[[int], bytes]) -> bytes:
+    offset = rng.randrange(0, len(data), size)
+    new = content(len(data[offset : offset + size]))
+    return data[:offset] + new + data[offset + size :]
 
 
 KINDS: Mapping[str, Callable[[bytes, random.Random], bytes]] = {
-    "a page of zeros": lambda data, rnd: _replace(data, rnd, PAGE, bytes),
-    "a random page": lambda data, rnd: _replace(data, rnd, PAGE, rnd.randbytes),
-    "a sector of zeros": lambda data, rnd: _replace(data, rnd, SECTOR, bytes),
-    "a random sector": lambda data, rnd: _replace(data, rnd, SECTOR, rnd.randbytes),
-    "the end cut off": lambda data, rnd: data[: rnd.randrange(PAGE, len(data))],
+    "a page of zeros": lambda data, rng: _replace(data, rng, PAGE, bytes),
+    "a random page": lambda data, rng: _replace(data, rng, PAGE, rng.randbytes),
+    "a sector of zeros": lambda data, rng: _replace(data, rng, SECTOR, bytes),
+    "a random sector": lambda data, rng: _replace(data, rng, SECTOR, rng.randbytes),
+    "the end cut off": lambda data, rng: data[: rng.randrange(PAGE, len(data))],
 }
 
 
@@ -43,9 +43,9 @@ Place = tuple[int | None, bytes]
 
 def records(data: bytes) -> dict[Place, tuple[int, bytes]]:
     """Return the offset and the bytes of each record that is kept, or lacks only its database."""
-    found = salvage(data)
-    runs = [(run.database, run) for run in found.runs]
-    runs += [(None, run) for stretch in found.unplaced for run in stretch.runs]
+    salvaged = salvage(data)
+    runs = [(run.database, run) for run in salvaged.runs]
+    runs += [(None, run) for stretch in salvaged.unplaced for run in stretch.runs]
     return {
         (database, record.key): (record.start, data[record.start : record.end])
         for database, run in runs
@@ -56,6 +56,6 @@ def records(data: bytes) -> dict[Place, tuple[int, bytes]]:
 
 def untrue(found: Mapping[Place, tuple[int, bytes]], truth: Mapping[Place, tuple[int, bytes]]):
     """Return what was found and is not in the undamaged RDB."""
-    true = {(*place, record) for place, (_at, record) in truth.items()}
+    true = {(*location, record) for location, (_offset, record) in truth.items()}
     true |= {(None, key, record) for _database, key, record in true}
-    return {(*place, record) for place, (_at, record) in found.items()} - true
+    return {(*location, record) for location, (_offset, record) in found.items()} - true

@@ -29,10 +29,10 @@ def test_server_written_rdb_is_intact(server):
 @pytest.mark.parametrize("server", ONE)
 def test_one_wrong_bit_anywhere_is_found(server):
     data = bytearray(bases.write(server).jobs)
-    for at in range(0, len(data), 501):
-        data[at] ^= 4
-        assert not verify(bytes(data)).intact, at
-        data[at] ^= 4
+    for offset in range(0, len(data), 501):
+        data[offset] ^= 4
+        assert not verify(bytes(data)).intact, offset
+        data[offset] ^= 4
 
 
 @pytest.mark.slow

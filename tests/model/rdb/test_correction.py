@@ -17,8 +17,8 @@ ERRORS = st.binary(min_size=1, max_size=3).filter(any)
 def xor(data: bytes, at: int, error: bytes) -> bytes:
     """Return data with an error at an offset."""
     copy = bytearray(data)
-    for place, byte in enumerate(error):
-        copy[at + place] ^= byte
+    for index, byte in enumerate(error):
+        copy[at + index] ^= byte
     return bytes(copy)
 
 
@@ -26,12 +26,12 @@ def xor(data: bytes, at: int, error: bytes) -> bytes:
 @settings(max_examples=30)
 @given(st.binary(max_size=50_000), ERRORS, st.data())
 def test_the_checksum_locates_a_short_error_in_any_file(content, error, draw):
-    whole = content + checksum.crc64(content).to_bytes(8, "little")
-    at = draw.draw(st.integers(0, len(whole) - len(error)))
-    damaged = xor(whole, at, error)
+    original = content + checksum.crc64(content).to_bytes(8, "little")
+    offset = draw.draw(st.integers(0, len(original) - len(error)))
+    damaged = xor(original, offset, error)
     if any(damaged[-8:]):  # zeros mean that there is no checksum
-        found = list(correction.explain(damaged, len(whole)))
-        assert [xor(damaged, *one) for one in found] == [whole]
+        candidates = list(correction.explain(damaged, len(original)))
+        assert [xor(damaged, *candidate) for candidate in candidates] == [original]
 
 
 @pytest.mark.slow
@@ -39,13 +39,15 @@ def test_the_checksum_locates_a_short_error_in_any_file(content, error, draw):
 @pytest.mark.parametrize("commands", [b"", COMMANDS])
 def test_up_to_three_bytes_are_restored(server, commands):
     data = bases.write(server).jobs
-    rnd = dice(1)
+    rng = dice(1)
     for width in (1, 2, 3) * 3:
-        error = bytes(rnd.randrange(1, 256) for _ in range(width))
-        at = rnd.randrange(len(data) - width + 1)
-        damaged = xor(data, at, error)
+        error = bytes(rng.randrange(1, 256) for _ in range(width))
+        offset = rng.randrange(len(data) - width + 1)
+        damaged = xor(data, offset, error)
         file = mapped(damaged + commands)
-        assert correct(file) == Correction(at, damaged[at : at + width], data[at : at + width])
+        assert correct(file) == Correction(
+            offset, damaged[offset : offset + width], data[offset : offset + width]
+        )
         assert file[:] == data + commands
 
 
@@ -79,7 +81,7 @@ def test_rejects_ambiguous_corrections():
     text += (inner + COMMANDS).ljust(value - 21, b"v") + b"\xff"
     text += checksum.crc64(xor(text, 21, b"\x02")).to_bytes(8, "little")
     file = mapped(text)
-    found = [tuple(correction.explain(file, end)) for end in checksum.possible_ends(file)]
-    assert found == [((21, b"\x02"),), ((22, b"\x01"),)]
+    candidates = [tuple(correction.explain(file, end)) for end in checksum.possible_ends(file)]
+    assert candidates == [((21, b"\x02"),), ((22, b"\x01"),)]
     assert correct(file) is None
     assert file[:] == text

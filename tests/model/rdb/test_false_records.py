@@ -23,18 +23,18 @@ def with_keys(header, count, *body):
     return rdb(header, SELECT_0, b"\xfb", length(count), b"\0", *body)
 
 
-def large_job(number, rnd):
+def large_job(number, rng):
     fields = {
         b"name": string(b"mail"),
-        b"data": string(b'{"to":"%s"}' % rnd.randbytes(rnd.randrange(40, 90)).hex().encode()),
+        b"data": string(b'{"to":"%s"}' % rng.randbytes(rng.randrange(40, 90)).hex().encode()),
         b"opts": string(b"{}"),
-        b"timestamp": string(b"%d" % rnd.randrange(10**12, 10**13)),
-        b"processedOn": string(b"%d" % rnd.randrange(10**12, 10**13)),
+        b"timestamp": string(b"%d" % rng.randrange(10**12, 10**13)),
+        b"processedOn": string(b"%d" % rng.randrange(10**12, 10**13)),
         b"delay": ZERO,
         b"priority": ZERO,
     }
     pairs = [string(name) + value for name, value in fields.items()]
-    rnd.shuffle(pairs)
+    rng.shuffle(pairs)
     return record(HASH, b"bull:mails:%d" % number, bytes([len(pairs)]), *pairs)
 
 
@@ -55,10 +55,10 @@ def test_every_field_that_reads_as_a_key_is_counted():
     gaps = [item for item in scan(damaged) if isinstance(item, Gap)]
     unreadable = sum(data[gap.start : gap.end].count(b"user:") for gap in gaps)
 
-    found = salvage(damaged)
+    result = salvage(damaged)
 
-    assert found.possible_fields == 1000 - unreadable > 950
-    assert found.kept.total() == 40
+    assert result.possible_fields == 1000 - unreadable > 950
+    assert result.kept_key_counts.total() == 40
 
 
 @pytest.mark.parametrize("damaged_count", range(80, 90))
@@ -84,7 +84,7 @@ def test_an_id_counter_after_a_damaged_job_is_kept():
 def test_the_name_of_a_lost_first_key_is_evidence_of_the_database(first_key, kept):
     first = record(STRING, first_key, string(b"x" * PAGE))
     data = with_keys(b"REDIS0011", 21, first, jobs(range(20)))
-    assert salvage(data[:SECTOR] + bytes(SECTOR) + data[2 * SECTOR :]).kept[0] == kept
+    assert salvage(data[:SECTOR] + bytes(SECTOR) + data[2 * SECTOR :]).kept_key_counts[0] == kept
 
 
 @pytest.mark.slow
@@ -94,10 +94,10 @@ def test_a_stale_page_invents_no_key_and_mixes_no_jobs(seed):
 
     With other seeds, two halves can form a valid job. docs/repair.md lists that as a limit.
     """
-    rnd = dice(seed)
-    stored = [large_job(number, rnd) for number in range(100)]
+    rng = dice(seed)
+    stored = [large_job(number, rng) for number in range(100)]
     data = with_keys(b"REDIS0011", len(stored), *stored)
-    older = b"".join(rnd.sample(stored, len(stored)))
+    older = b"".join(rng.sample(stored, len(stored)))
     truth = records(data)
     for start in range(600):
         damaged = data[:PAGE] + older[start : start + PAGE] + data[2 * PAGE :]

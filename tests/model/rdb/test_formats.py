@@ -49,9 +49,9 @@ def test_a_record_is_read_and_survives_damage_elsewhere(name):
     assert (verdict.intact, find_newer(data, verdict)) == (True, "")
     assert not salvage(data).losses
     damaged = with_damage(data)
-    found = salvage(damaged)
-    assert (len(found.losses), found.newer) == (1, "")
-    written = b"".join(writer.write(damaged, found))
+    result = salvage(damaged)
+    assert (len(result.losses), result.newer) == (1, "")
+    written = b"".join(writer.write(damaged, result))
     assert written.startswith(header + head)
     assert content in written
     assert elements(written)[0, b"k"] == expected
@@ -107,7 +107,7 @@ UNKNOWN = {
 
 
 def with_unknown(name: str, every: int = 50, **options) -> bytes:
-    parts = (jobs(range(at, at + every)) + UNKNOWN[name] for at in range(0, 200, every))
+    parts = (jobs(range(offset, offset + every)) + UNKNOWN[name] for offset in range(0, 200, every))
     return rdb(b"VALKEY080", SELECT_0, *parts, **options)
 
 
@@ -140,9 +140,9 @@ def test_newer_format_is_never_called_damaged(header, end):
 @pytest.mark.parametrize("filler", ["random", "text"])
 def test_damage_is_not_mistaken_for_a_newer_format(filler):
     data = rdb(b"REDIS0014", SELECT_0, jobs(range(100)))
-    rnd = dice(filler)
+    rng = dice(filler)
     text = b'{"to":"someone@example.com","items":[12,345,6789]} ' * 40
-    for at in range(SECTOR, 3 * SECTOR, 7):
-        start = rnd.randrange(50)
-        damage = rnd.randbytes(SECTOR) if filler == "random" else text[start : start + SECTOR]
-        assert not salvage(data[:at] + damage + data[at + SECTOR :]).newer, at
+    for offset in range(SECTOR, 3 * SECTOR, 7):
+        start = rng.randrange(50)
+        damage = rng.randbytes(SECTOR) if filler == "random" else text[start : start + SECTOR]
+        assert not salvage(data[:offset] + damage + data[offset + SECTOR :]).newer, offset

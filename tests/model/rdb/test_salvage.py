@@ -39,44 +39,48 @@ def _moved(data: bytes, by: int) -> bytes:
 @pytest.mark.parametrize("server", bases.RELEASES)
 def test_all_of_an_intact_rdb_is_kept(server):
     base = bases.write(server)
-    found = salvage(base.data)
-    assert not found.losses
-    assert found.kept == found.announced
-    assert all(run.certain for run in found.runs)
-    assert bases.load(server, b"".join(writer.write(base.data, found))) == base.digests
+    salvaged = salvage(base.data)
+    assert not salvaged.losses
+    assert salvaged.kept_key_counts == salvaged.announced
+    assert all(run.certain for run in salvaged.runs)
+    assert bases.load(server, b"".join(writer.write(base.data, salvaged))) == base.digests
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", [*SERVERS, *NEWEST])
 @pytest.mark.parametrize("kind", KINDS)
-def test_undamaged_records_are_kept_as_they_were(server, kind, tell):
+def test_undamaged_records_are_kept_as_they_were(server, kind, report_metrics):
     data = bases.write(server).jobs
     truth = records(data)
-    rnd = dice(kind)
+    rng = dice(kind)
     intact = kept = 0
     for _ in range(CASES):
-        damaged = KINDS[kind](data, rnd)
-        found = records(damaged)
-        assert not untrue(found, truth)
-        intact += sum(damaged[at : at + len(text)] == text for at, text in truth.values())
-        kept += len(found)
-    tell([f"{kept} of {intact} undamaged records kept"])
+        damaged = KINDS[kind](data, rng)
+        salvaged = records(damaged)
+        assert not untrue(salvaged, truth)
+        intact += sum(
+            damaged[position : position + len(text)] == text for position, text in truth.values()
+        )
+        kept += len(salvaged)
+    report_metrics([f"{kept} of {intact} undamaged records kept"])
     assert kept >= 0.95 * intact  # which records are beside damage is new each time
 
 
 def _overwritten(data: bytes, offset: int, size: int, content) -> bytes:
     """Return a file in which the page or sector around an offset is replaced."""
-    at = offset - offset % size
-    return data[:at] + content(len(data[at : at + size])) + data[at + size :]
+    position = offset - offset % size
+    return (
+        data[:position] + content(len(data[position : position + size])) + data[position + size :]
+    )
 
 
 def _large_values(data: bytes) -> dict[bytes, range]:
     """Return where the largest record of each type is. A type is its first byte and its name."""
     by_size = sorted(records(data).items(), key=lambda item: len(item[1][1]))
     return {
-        text[:1] + (b"" if key.startswith(b"bull:") else key): range(at, at + len(text))
-        for (_database, key), (at, text) in by_size
-        if len(text) > 2 * SECTOR and read(data, at).kind != MODULE
+        text[:1] + (b"" if key.startswith(b"bull:") else key): range(position, position + len(text))
+        for (_database, key), (position, text) in by_size
+        if len(text) > 2 * SECTOR and read(data, position).kind != MODULE
     }
 
 
@@ -99,32 +103,34 @@ def test_server_loads_the_salvaged_rdb(server):
 @pytest.mark.parametrize("server", NEWEST)
 def test_damage_anywhere_in_a_large_value_invents_and_moves_no_key(server):
     data = bases.write(server).data
-    truth, rnd = records(data), dice("large values")
-    starts_of_databases = [found.start() for found in re.finditer(rb"\xfe[\0\1\3]\xfb", data)]
+    truth, rng = records(data), dice("large values")
+    starts_of_databases = [match.start() for match in re.finditer(rb"\xfe[\0\1\3]\xfb", data)]
     ends = [offset for span in _large_values(data).values() for offset in (span[0], span[-1])]
     for offset in (*starts_of_databases, *ends):
-        size, content = rnd.choice((PAGE, SECTOR)), rnd.choice((bytes, rnd.randbytes))
+        size, content = rng.choice((PAGE, SECTOR)), rng.choice((bytes, rng.randbytes))
         damaged = _overwritten(data, offset, size, content)
         assert not untrue(records(damaged), truth), (offset, size, content)
 
 
 def _with_expiring_fields(server, folder, seed, *, jobs):
     """Return an RDB with a large hash whose fields partly expire, and strings named like them."""
-    rnd = dice(seed)
-    with start_server(folder, server=server) as one:
+    rng = dice(seed)
+    with start_server(folder, server=server) as instance:
         for number in range(jobs):
-            one.call("HSET", f"bull:mails:{number}", "data", rnd.randbytes(60).hex())
+            instance.call("HSET", f"bull:mails:{number}", "data", rng.randbytes(60).hex())
         for number in range(1000):
-            one.call("HSET", "tokens", f"user:{number}", rnd.randbytes(20).hex())
-        for number in rnd.sample(range(1000), rnd.choice((1, 2, 40))):
-            one.call("HPEXPIRE", "tokens", 10**9 + rnd.randrange(6), "FIELDS", 1, f"user:{number}")
+            instance.call("HSET", "tokens", f"user:{number}", rng.randbytes(20).hex())
+        for number in rng.sample(range(1000), rng.choice((1, 2, 40))):
+            instance.call(
+                "HPEXPIRE", "tokens", 10**9 + rng.randrange(6), "FIELDS", 1, f"user:{number}"
+            )
         for number in range(0, 1000, 20):
-            one.call("SET", f"user:{number}", f"profile {number}")
-        one.call("SAVE")
+            instance.call("SET", f"user:{number}", f"profile {number}")
+        instance.call("SAVE")
     data = (folder / "dump.rdb").read_bytes()
-    at, text = records(data)[0, b"tokens"]
+    position, text = records(data)[0, b"tokens"]
     assert text[0] == HASH_WITH_EXPIRIES
-    return data, range(at, at + len(text))
+    return data, range(position, position + len(text))
 
 
 @pytest.mark.slow
@@ -132,13 +138,13 @@ def _with_expiring_fields(server, folder, seed, *, jobs):
 @pytest.mark.parametrize("seed", range(3))
 def test_expiring_fields_of_a_damaged_hash_do_not_become_keys(server, seed, tmp_path):
     data, span = _with_expiring_fields(server, tmp_path, seed, jobs=300)
-    truth, rnd = records(data), dice(seed)
-    for offset in (span[0], *rnd.sample(span, 4)):
-        size, content = rnd.choice((PAGE, SECTOR)), rnd.choice((bytes, rnd.randbytes))
+    truth, rng = records(data), dice(seed)
+    for offset in (span[0], *rng.sample(span, 4)):
+        size, content = rng.choice((PAGE, SECTOR)), rng.choice((bytes, rng.randbytes))
         damaged = _overwritten(data, offset, size, content)
-        found = records(damaged)
-        assert not untrue(found, truth), (offset, size, content)
-        assert len(found) > 0.85 * len(truth), (offset, size, content)
+        salvaged = records(damaged)
+        assert not untrue(salvaged, truth), (offset, size, content)
+        assert len(salvaged) > 0.85 * len(truth), (offset, size, content)
 
     # The server orders fields at random, which decides how many of them read as records.
     # test_false_records.py checks that count on a fixed order.
@@ -160,13 +166,13 @@ def test_fields_after_a_damaged_field_count_do_not_become_keys(server, tmp_path)
 @pytest.mark.slow
 @pytest.mark.parametrize("server", NEWEST)
 def test_key_count_limits_how_many_strings_may_be_fields(server, tmp_path):
-    with start_server(tmp_path, server=server) as one:
-        one.call_all([("SET", f"cache:{number}", "text") for number in range(3000)])
-        one.call("SAVE")
+    with start_server(tmp_path, server=server) as instance:
+        instance.call_all([("SET", f"cache:{number}", "text") for number in range(3000)])
+        instance.call("SAVE")
     damaged = _overwritten((tmp_path / "dump.rdb").read_bytes(), PAGE, SECTOR, bytes)
-    found = salvage(damaged)
-    assert 0 < found.possible_fields < 100
-    assert found.kept.total() > 2850
+    salvaged = salvage(damaged)
+    assert 0 < salvaged.possible_fields < 100
+    assert salvaged.kept_key_counts.total() > 2850
 
 
 @pytest.mark.slow
@@ -174,34 +180,36 @@ def test_key_count_limits_how_many_strings_may_be_fields(server, tmp_path):
 def test_lost_keys_are_named_where_their_names_are_readable(server):
     data = bases.write(server).jobs
     truth = records(data)
-    (database, key), (at, record) = max(truth.items(), key=lambda item: len(item[1][1]))
-    value = at + record.index(key) + len(key)
+    (database, key), (position, record) = max(truth.items(), key=lambda item: len(item[1][1]))
+    value = position + record.index(key) + len(key)
     damaged = data[:value] + b"\xff" * 9 + data[value + 9 :]
-    found = salvage(damaged)
-    (loss,) = found.losses
+    salvaged = salvage(damaged)
+    (loss,) = salvaged.losses
     assert (loss.database, loss.keys[-1]) == (database, key)
     missing = truth.keys() - records(damaged).keys()
-    places = sorted(truth, key=lambda one: truth[one][0])
+    places = sorted(truth, key=lambda db_key: truth[db_key][0])
     index = places.index((database, key))
     beside = {*places[max(0, index - 1) : index], *places[index + 1 : index + 2]}
     assert {(database, key)} <= missing <= {(database, key)} | beside, "damage may reach into them"
-    assert found.announced - found.kept == Counter(number for number, _key in missing)
+    assert salvaged.announced - salvaged.kept_key_counts == Counter(
+        number for number, _key in missing
+    )
 
 
 @pytest.mark.parametrize("server", ONE)
 def test_a_job_with_damaged_text_is_lost_rather_than_changed(server):
     data = bases.write(server).jobs
-    at = data.index(b'"text":"') + 8
-    damaged = data[:at] + bytes(5) + data[at + 5 :]
-    truth, found = records(data), records(damaged)
-    assert found.items() < truth.items()
-    assert len(found) == len(truth) - 1
+    position = data.index(b'"text":"') + 8
+    damaged = data[:position] + bytes(5) + data[position + 5 :]
+    truth, salvaged = records(data), records(damaged)
+    assert salvaged.items() < truth.items()
+    assert len(salvaged) == len(truth) - 1
 
 
 @pytest.mark.parametrize("server", ONE)
 def test_distrusts_type_byte_at_the_end_of_a_damaged_sector(server):
     data = bases.write(server).jobs
-    scores = next(at for at, text in records(data).values() if text[0] == ZSET_LISTPACK)
+    scores = next(position for position, text in records(data).values() if text[0] == ZSET_LISTPACK)
     moved = _moved(data, SECTOR - 1 - scores % SECTOR)
     end = scores + len(moved) - len(data) + 1
     sector = dice(end).randbytes(SECTOR - 1) + bytes([HASH_LISTPACK])
@@ -213,18 +221,22 @@ def test_distrusts_type_byte_at_the_end_of_a_damaged_sector(server):
 def test_recovers_keys_swallowed_by_a_damaged_string(server):
     data = bases.write(server).jobs
     truth = records(data)
-    places = sorted(at for at, _text in truth.values())
+    places = sorted(position for position, _text in truth.values())
     for index in range(2, len(places) // 2, 5):
         swallowed = places[index]
-        behind = next(at for at in places if at > swallowed + PAGE)
+        behind = next(position for position in places if position > swallowed + PAGE)
         length = (1 << 14 | (behind - swallowed)).to_bytes(2)
         start = swallowed - len(b"\0\1k" + length)
         damaged = data[: start - 9] + b"\xff" * 9 + b"\0\1k" + length + data[swallowed:]
-        found = records(damaged)
-        assert not untrue(found, truth)
+        salvaged = records(damaged)
+        assert not untrue(salvaged, truth)
         # the type of the next key may be damaged, and strings behind it may be fields of a hash
-        certain = next(at for at in places[index + 1 :] if read(data, at).kind != STRING)
-        assert found.keys() >= {place for place, (at, _text) in truth.items() if at >= certain}
+        certain = next(
+            position for position in places[index + 1 :] if read(data, position).kind != STRING
+        )
+        assert salvaged.keys() >= {
+            db_key for db_key, (position, _text) in truth.items() if position >= certain
+        }
 
 
 NAMES = {
@@ -238,37 +250,37 @@ NAMES = {
 @pytest.mark.parametrize("kind", [*NAMES, "bitmaps"])
 def test_reading_resumes_whatever_the_keys_and_values_are(server, kind, tmp_path):
     compressed = "no" if kind == "bitmaps" else "yes"
-    with start_server(tmp_path, "--rdbcompression", compressed, server=server) as one:
+    with start_server(tmp_path, "--rdbcompression", compressed, server=server) as instance:
         for number in range(600):
             if kind == "bitmaps":
-                one.call("SETBIT", f"seen:{number}", 20_000, 1)
+                instance.call("SETBIT", f"seen:{number}", 20_000, 1)
             else:
-                one.call("SET", NAMES[kind].format(number), "some text")
-        one.call("SAVE")
+                instance.call("SET", NAMES[kind].format(number), "some text")
+        instance.call("SAVE")
     data = (tmp_path / "dump.rdb").read_bytes()
-    at = 10 * SECTOR
-    found = salvage(data[:at] + bytes(SECTOR) + data[at + SECTOR :])
-    assert found.kept.total() > 540
+    position = 10 * SECTOR
+    salvaged = salvage(data[:position] + bytes(SECTOR) + data[position + SECTOR :])
+    assert salvaged.kept_key_counts.total() > 540
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_an_rdb_in_a_damaged_value_gives_no_keys(server, tmp_path):
-    with start_server(tmp_path, "--rdbcompression", "no", server=server) as one:
+    with start_server(tmp_path, "--rdbcompression", "no", server=server) as instance:
         for number in range(300):
-            one.call("SET", f"inner:{number}", dice(number).randbytes(40))
-        one.call("SAVE")
+            instance.call("SET", f"inner:{number}", dice(number).randbytes(40))
+        instance.call("SAVE")
         inner = (tmp_path / "dump.rdb").read_bytes()
-        one.call("FLUSHALL")
-        one.call("SET", "backup", inner)
+        instance.call("FLUSHALL")
+        instance.call("SET", "backup", inner)
         for number in range(300):
-            one.call("SET", f"outer:{number}", "text")
-        one.call("SAVE")
+            instance.call("SET", f"outer:{number}", "text")
+        instance.call("SAVE")
     data = (tmp_path / "dump.rdb").read_bytes()
-    at = (data.index(b"inner:") // SECTOR + 4) * SECTOR
-    found = records(data[:at] + bytes(SECTOR) + data[at + SECTOR :])
-    assert all(key.startswith(b"outer:") for _database, key in found)
-    assert len(found) > 290
+    position = (data.index(b"inner:") // SECTOR + 4) * SECTOR
+    salvaged = records(data[:position] + bytes(SECTOR) + data[position + SECTOR :])
+    assert all(key.startswith(b"outer:") for _database, key in salvaged)
+    assert len(salvaged) > 290
 
 
 @pytest.mark.parametrize("server", ONE)
@@ -287,9 +299,9 @@ def test_trailing_commands_are_left_to_the_caller(server):
     damaged = KINDS["a page of zeros"](data, dice(5)) + COMMANDS
     assert salvage(damaged).end == len(data)
     without_end = data[:-9] + bytes(9) + COMMANDS
-    found = salvage(without_end)
-    assert found.end == len(data)
-    assert found.kept == found.announced
+    salvaged = salvage(without_end)
+    assert salvaged.end == len(data)
+    assert salvaged.kept_key_counts == salvaged.announced
 
 
 @pytest.mark.slow
@@ -298,8 +310,8 @@ def test_truncated_checksum_or_trailing_bytes_lose_no_key(server):
     data = bases.write(server).jobs
     truth = records(data).keys()
     for cut in (1, 7, 8, 9):
-        found = salvage(data[:-cut])
-        assert (found.kept, found.losses) == (found.announced, ()), cut
+        salvaged = salvage(data[:-cut])
+        assert (salvaged.kept_key_counts, salvaged.losses) == (salvaged.announced, ()), cut
     assert records(data + b"stale bytes").keys() == truth
     assert bases.load(server, b"".join(writer.write(data[:-8], salvage(data[:-8])))) == bases.load(
         server, data
@@ -311,9 +323,9 @@ def test_truncated_file_keeps_earlier_keys(server):
     data = bases.write(server).jobs
     places = sorted(records(data).values())
     index, start = next(
-        (index, at)
-        for index, (at, text) in enumerate(places)
-        if index > 5 and text[0] == HASH_LISTPACK and text[1] < 64 and at % SECTOR > 100
+        (index, position)
+        for index, (position, text) in enumerate(places)
+        if index > 5 and text[0] == HASH_LISTPACK and text[1] < 64 and position % SECTOR > 100
     )
     for kept_bytes in (1, 2, 6):
         assert len(records(data[: start + kept_bytes])) == index
@@ -322,8 +334,8 @@ def test_truncated_file_keeps_earlier_keys(server):
 @pytest.mark.parametrize("server", ONE)
 def test_rdb_without_its_first_page_gets_a_loadable_version(server):
     data = bytes(PAGE) + bases.write(server).jobs[PAGE:]
-    found = placed(data, salvage(data), Evidence({}, stated=0))
-    written = b"".join(writer.write(data, found))
+    salvaged = placed(data, salvage(data), Evidence({}, stated=0))
+    written = b"".join(writer.write(data, salvaged))
     assert checksum.verify(written).intact
     assert len(bases.load(server, written)) > 0
 
@@ -339,9 +351,9 @@ def test_a_page_of_an_older_rdb_is_recognised_by_its_keys(server):
     truth = records(data)
     pages = range(PAGE, len(data) - 2 * PAGE, PAGE)
     wrong = 0
-    for source, at in zip(pages, reversed(pages), strict=True):
-        if source != at:
-            damaged = data[:at] + data[source : source + PAGE] + data[at + PAGE :]
+    for source, position in zip(pages, reversed(pages), strict=True):
+        if source != position:
+            damaged = data[:position] + data[source : source + PAGE] + data[position + PAGE :]
             wrong += len(untrue(records(damaged), truth))
     assert wrong <= 1
 
@@ -361,8 +373,8 @@ def test_a_damaged_length_hides_no_keys_that_follow(server):
     assert 64 <= value < 1 << 14, "or its length is written in other ways"
     hiding = header + (0x4000 | value).to_bytes(2, "big")
     damaged = data[:start] + hiding + data[start + len(hiding) :]
-    kept = {at for at, _record in records(damaged).values()}
-    assert kept >= {at for at, _record in hidden[2:]}
+    kept = {position for position, _record in records(damaged).values()}
+    assert kept >= {position for position, _record in hidden[2:]}
 
 
 def _damaged_before_a_lock(data, neighbour):
@@ -370,13 +382,15 @@ def _damaged_before_a_lock(data, neighbour):
 
     The server writes keys in another order each time.
     """
-    at, lock = next(found for (_db, key), found in records(data).items() if key.endswith(b":lock"))
-    data = data[:at] + data[at + len(lock) :]
-    at, record = records(data)[0, neighbour]
-    at += len(record)
-    data = data[:at] + lock + data[at:]
+    position, lock = next(
+        entry for (_db, key), entry in records(data).items() if key.endswith(b":lock")
+    )
+    data = data[:position] + data[position + len(lock) :]
+    position, record = records(data)[0, neighbour]
+    position += len(record)
+    data = data[:position] + lock + data[position:]
     fake = b"\x00\x03odd\x14"  # a string of 20 bytes, which ends where the type of the key stands
-    start = at + EXPIRY_BYTES - 20 - len(fake)
+    start = position + EXPIRY_BYTES - 20 - len(fake)
     return records(data), records(data[:start] + fake + data[start + len(fake) :])
 
 
@@ -386,8 +400,10 @@ def test_a_lock_keeps_its_expiry_whichever_key_precedes_it(server):
     data = bases.write(server).jobs
     for database, neighbour in [*records(data)][::3]:
         if database == 0 and not neighbour.endswith(b":lock"):
-            truth, found = _damaged_before_a_lock(data, neighbour)
-            assert not [key for _db, key, _record in untrue(found, truth) if key.endswith(b":lock")]
+            truth, salvaged = _damaged_before_a_lock(data, neighbour)
+            assert not [
+                key for _db, key, _record in untrue(salvaged, truth) if key.endswith(b":lock")
+            ]
 
 
 @pytest.mark.parametrize("server", ONE)
@@ -398,5 +414,5 @@ def test_a_lock_keeps_its_expiry_whichever_key_precedes_it(server):
 )
 def test_no_key_is_kept_without_its_expiry(server, neighbour):
     """BullMQ would wait for ever for a lock that stays."""
-    truth, found = _damaged_before_a_lock(bases.write(server).jobs, neighbour)
-    assert not untrue(found, truth)
+    truth, salvaged = _damaged_before_a_lock(bases.write(server).jobs, neighbour)
+    assert not untrue(salvaged, truth)

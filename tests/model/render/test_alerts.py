@@ -33,9 +33,9 @@ def test_each_alert_has_firing_and_silent_cases(alert):
 
 @every_alert
 def test_alert_selects_only_its_deployment(alert):
-    found = queries.selectors(alert.expr)
-    assert len(found) == alert.expr.count("{") > 0
-    for _metric, matchers in found:
+    selectors = queries.selectors(alert.expr)
+    assert len(selectors) == alert.expr.count("{") > 0
+    for _metric, matchers in selectors:
         assert 'namespace="redis"' in matchers
         assert 'job="redis"' in matchers or 'persistentvolumeclaim="data-redis-0"' in matchers
 
@@ -43,8 +43,8 @@ def test_alert_selects_only_its_deployment(alert):
 def sections() -> dict[str, str]:
     """Give the text of each runbook by the anchor that leads to it."""
     text = (ROOT / "docs/operations.md").read_text()
-    _before, *found = re.split(r"(?m)^### (Redis\w+)\n", text)
-    names, texts = found[::2], found[1::2]
+    _before, *parts = re.split(r"(?m)^### (Redis\w+)\n", text)
+    names, texts = parts[::2], parts[1::2]
     assert len(set(names)) == len(names)
     return {name: re.split(r"(?m)^## ", text)[0] for name, text in zip(names, texts, strict=True)}
 
@@ -52,7 +52,7 @@ def sections() -> dict[str, str]:
 @every_alert
 def test_each_alert_has_a_runbook_with_diagnosis_and_fix(alert):
     runbook = sections()[alert.name]
-    assert alert.rule()["annotations"]["runbook"] == f"docs/operations.md#{alert.name.lower()}"
+    assert alert.to_rule()["annotations"]["runbook"] == f"docs/operations.md#{alert.name.lower()}"
     for part in ("**Meaning.**", "**Impact.**", "**Diagnosis.**", "**Mitigation.**"):
         assert part in runbook, part
 
@@ -63,7 +63,7 @@ def test_every_runbook_has_an_alert():
 
 
 def test_includes_alerts_of_the_reference_deployment():
-    rules = {alert.name: alert.rule() for alert in monitoring.alerts(Spec())}
+    rules = {alert.name: alert.to_rule() for alert in monitoring.alerts(Spec())}
     for name in ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh"):
         assert rules[name]["for"] == "5m"
     assert rules["RedisConnectionsHigh"]["expr"].endswith(" > 100")
@@ -80,9 +80,9 @@ def test_the_monitor_selects_the_headless_service_and_its_port():
     spec = Spec(name="cache", monitoring=Monitoring(exporter=Exporter(port=9200)))
     monitor = monitoring.service_monitor(spec)
     headless, stable = network.headless_service(spec), network.service(spec)
-    wanted = monitor["spec"]["selector"]["matchLabels"].items()
-    assert wanted <= headless["metadata"]["labels"].items()
-    assert not wanted <= stable["metadata"]["labels"].items(), "a pod must be scraped once"
+    match_labels = monitor["spec"]["selector"]["matchLabels"].items()
+    assert match_labels <= headless["metadata"]["labels"].items()
+    assert not match_labels <= stable["metadata"]["labels"].items(), "a pod must be scraped once"
     assert monitor["metadata"]["namespace"] == headless["metadata"]["namespace"]
     (endpoint,) = monitor["spec"]["endpoints"]
     assert endpoint["port"] in {port["name"] for port in headless["spec"]["ports"]}
@@ -91,7 +91,7 @@ def test_the_monitor_selects_the_headless_service_and_its_port():
 
 def test_series_survive_a_pod_address_change():
     (endpoint,) = monitoring.service_monitor(Spec(name="cache"))["spec"]["endpoints"]
-    by_target = {one["targetLabel"]: one for one in endpoint["relabelings"]}
+    by_target = {relabeling["targetLabel"]: relabeling for relabeling in endpoint["relabelings"]}
     assert by_target["job"]["replacement"] == "cache"
     assert by_target["instance"]["sourceLabels"] == ["__meta_kubernetes_pod_name"]
 
@@ -105,12 +105,12 @@ def test_queue_name_round_trips_through_the_script(queues):
     script = pod_scripts.queue_script(Spec(monitoring=Monitoring(queues=tuple(queues))))
     assert script.isascii()
     table = script.split("local queues = {")[1].split("\nlocal parts")[0]
-    assert [as_lua_reads(one) for one in re.findall(r'(?m)^  "(.*)",$', table)] == queues
+    assert [as_lua_reads(literal) for literal in re.findall(r'(?m)^  "(.*)",$', table)] == queues
 
 
 def as_lua_reads(text: str) -> str:
     parts = re.split(r"\\(\d{3})", text)
-    raw = [bytes([int(part)]) if place % 2 else part.encode() for place, part in enumerate(parts)]
+    raw = [bytes([int(part)]) if index % 2 else part.encode() for index, part in enumerate(parts)]
     return b"".join(raw).decode()
 
 
@@ -124,5 +124,5 @@ def test_more_names_than_a_configmap_holds_are_refused():
 
 
 def test_metadata_is_that_of_the_deployment():
-    for made in (monitoring.prometheus_rule(SPEC), monitoring.service_monitor(SPEC)):
-        assert made["metadata"] == metadata.meta(SPEC, "redis")
+    for manifest in (monitoring.prometheus_rule(SPEC), monitoring.service_monitor(SPEC)):
+        assert manifest["metadata"] == metadata.meta(SPEC, "redis")

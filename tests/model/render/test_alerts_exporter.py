@@ -77,11 +77,13 @@ def hold(folder: Path, *trials: Trial) -> None:
 
 def history(scraped: list[Scraped]) -> dict[str, str]:
     """Write scrapes as promtool reads series; of the metrics that alerts look at."""
-    wanted = queries.metrics(*(alert.expr for alert in monitoring.alerts(SPEC)))
-    every = dict.fromkeys(key for one in scraped for key in one.values if key[0] in wanted)
+    queried = queries.metrics(*(alert.expr for alert in monitoring.alerts(SPEC)))
+    every = dict.fromkeys(
+        key for snapshot in scraped for key in snapshot.values if key[0] in queried
+    )
     return {
         promtool.labelled(name, dict(sorted(labels))): " ".join(
-            written(one.values.get((name, labels))) for one in scraped
+            written(snapshot.values.get((name, labels))) for snapshot in scraped
         )
         for name, labels in every
     }
@@ -151,7 +153,7 @@ def test_faults_cover_every_alert_except_the_kubelets():
 @pytest.mark.slow
 @pytest.mark.parametrize("server_path", SERVERS)
 def test_exporter_serves_every_queried_metric(server_path, tmp_path):
-    asked = queries.metrics(
+    queried = queries.metrics(
         *(alert.expr for alert in monitoring.alerts(SPEC)),
         *(query for panel in dashboard.panels(SPEC) for _legend, query in panel.queries),
     )
@@ -159,7 +161,7 @@ def test_exporter_serves_every_queried_metric(server_path, tmp_path):
         assert isinstance(server.call("GET"), ErrorReply)
         archive_nothing(server)  # replicas have figures of their own
         served = {name for name, _labels in scrape(metrics).values}
-    missing = {name for name in asked - served if not name.startswith("kubelet_volume_stats_")}
+    missing = {name for name in queried - served if not name.startswith("kubelet_volume_stats_")}
     assert missing == set()
 
 
@@ -178,7 +180,7 @@ def test_exporter_user_can_read_all_queried_data(server_path, tmp_path):
     assert {name for name, _labels in its_own.values} == {name for name, _ in all_of_it.values}
     for script in scripts:
         assert its_own.value("redis_script_result", filename=script) == 1
-    assert {"err": "NOPERM"} not in map(dict, its_own.labelled("redis_errors_total"))
+    assert {"err": "NOPERM"} not in map(dict, its_own.get_label_sets("redis_errors_total"))
 
 
 @pytest.mark.slow
@@ -192,10 +194,10 @@ def test_counts_jobs_for_any_queue_name(server_path, tmp_path):
         scraped = scrape(metrics)
         server.call("CONFIG", "SET", "maxmemory", 1)
         full = scrape(metrics)
-    for one in (scraped, full):
+    for snapshot in (scraped, full):
         counted = {
             dict(labels)["key"]: value
-            for (name, labels), value in one.values.items()
+            for (name, labels), value in snapshot.values.items()
             if name == "redis_script_values" and pod_scripts.EVERY_QUEUE not in str(labels)
         }
         assert counted == {"mails": 0, ODD: 7}
@@ -205,5 +207,5 @@ def test_counts_jobs_for_any_queue_name(server_path, tmp_path):
 def test_script_skips_search_over_100000_keys(tmp_path):
     with start_server(tmp_path / "data", "--enable-debug-command", "yes") as server:
         server.call("DEBUG", "POPULATE", 100_001)
-        told = server.call("EVAL", pod_scripts.every_queue_script(), 0)
-    assert told == (b"unsearched", b"100001")
+        reply = server.call("EVAL", pod_scripts.every_queue_script(), 0)
+    assert reply == (b"unsearched", b"100001")

@@ -58,7 +58,7 @@ def test_thresholds_come_from_the_spec(tmp_path):
     thresholds = Thresholds(connections=7, memory_percent=57, waiting_jobs=4)
     spec = Spec(monitoring=Monitoring(queues=alert_cases.QUEUES, thresholds=thresholds))
     above = {"redis_memory_used_bytes": "571x200"}
-    at = {
+    at_threshold = {
         "redis_connected_clients": "7x200",
         "redis_memory_used_bytes": "570x200",
         'redis_script_values{key="mails"}': "4x200",
@@ -67,7 +67,7 @@ def test_thresholds_come_from_the_spec(tmp_path):
     expected = {alert: labels_of(alert, spec) for alert in names}
     trials = [
         Trial(promtool.of_deployment(spec, HEALTHY | series), 6, fired)
-        for series, fired in ((above, expected), (at, {}))
+        for series, fired in ((above, expected), (at_threshold, {}))
     ]
     promtool.assert_fires(groups_of(spec), trials, tmp_path)
 
@@ -78,15 +78,18 @@ def test_alerts_on_missing_master_or_member(tmp_path):
     healthy = {key: value for key, value in HEALTHY.items() if "run_id" not in key}
     master = {'redis_instance_info{role="master",run_id="a"}': "1x200"}
     replica = {'redis_instance_info{role="slave",run_id="a"}': "1x200"}
-    both, one = {"redis_connected_slaves": "2x200"}, {"redis_connected_slaves": "1x200"}
+    two_replicas, one_replica = (
+        {"redis_connected_slaves": "2x200"},
+        {"redis_connected_slaves": "1x200"},
+    )
     cases = (
         (
             "a failover refuses some writes",
-            master | both | alert_cases.errors("READONLY", "0 9x99"),
+            master | two_replicas | alert_cases.errors("READONLY", "0 9x99"),
             "",
         ),
-        ("a server is lost", master | one, "RedisReplicaMissing"),
-        ("nobody is master", replica | both, "RedisDown"),
+        ("a server is lost", master | one_replica, "RedisReplicaMissing"),
+        ("nobody is master", replica | two_replicas, "RedisDown"),
     )
     trials = [
         Trial(
@@ -189,7 +192,7 @@ def test_two_deployments_in_one_prometheus_do_not_mix(other, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", [Spec(), SPEC], ids=["defaults", "with-queues"])
 def test_promtool_finds_no_fault_with_the_rules(spec, tmp_path):
-    rules = [alert.rule() for alert in monitoring.alerts(spec)]
+    rules = [alert.to_rule() for alert in monitoring.alerts(spec)]
     assert promtool.check(rules, tmp_path) == ""
     assert "parse error" in promtool.check([rules[0] | {"expr": "redis_up =="}], tmp_path)
     broken = rules[0] | {"annotations": {"summary": "{{ $valve }}"}}
@@ -246,5 +249,5 @@ def test_example_rules_for_up_fire(tmp_path):
         Trial(of_up(**series), 6, {alert: labels} if alert else {}) for series, alert in UP_CASES
     ]
     promtool.assert_fires(groups, trials, tmp_path)
-    asked = queries.metrics(*(f"{rule['expr']}" for rule in groups[0]["rules"]))
-    assert asked <= {metric.name for metric in QUEUE_METRICS}
+    queried = queries.metrics(*(f"{rule['expr']}" for rule in groups[0]["rules"]))
+    assert queried <= {metric.name for metric in QUEUE_METRICS}

@@ -19,8 +19,8 @@ BOARD = "board: {image: 'board:1', passwordSecret: page%s}"
 
 def rendered(more="", access=""):
     text = f"monitoring: {{{BOARD % more}}}\n{access}"
-    found = objects.deployment(specfile.read(text, source="sturdis.yaml").base.spec)
-    return {name: item for name, item in found.items() if name.startswith("board-")}, found
+    manifests = objects.deployment(specfile.read(text, source="sturdis.yaml").base.spec)
+    return {name: item for name, item in manifests.items() if name.startswith("board-")}, manifests
 
 
 def settings(page):
@@ -29,13 +29,13 @@ def settings(page):
 
 
 def test_server_services_do_not_select_the_board():
-    page, found = rendered()
+    page, manifests = rendered()
     deployment = page["board-deployment.yaml"]
     assert deployment["kind"] == DEPLOYMENT.kind
     labels = deployment["spec"]["template"]["metadata"]["labels"].items()
     selecting = {
         item["metadata"]["name"]
-        for item in found.values()
+        for item in manifests.values()
         if item["kind"] == SERVICE.kind and item["spec"]["selector"].items() <= labels
     }
     assert selecting == {"redis-board"}
@@ -47,15 +47,15 @@ def test_board_is_read_only_by_default():
 
 
 def test_board_knows_its_ingress_path():
-    page, _found = rendered(", url: 'https://tools.example/jobs/'")
+    page, _manifests = rendered(", url: 'https://tools.example/jobs/'")
     assert settings(page)["path"] == "/jobs"
 
 
 def test_board_admits_the_same_clients_as_the_server():
-    page, found = rendered(access="access: {networkPolicy: true, clientNamespaces: [apps]}")
+    page, manifests = rendered(access="access: {networkPolicy: true, clientNamespaces: [apps]}")
     policy = page["board-networkpolicy.yaml"]
     assert policy["kind"] == NETWORK_POLICY.kind
-    server = found["networkpolicy.yaml"]["spec"]["ingress"][0]
+    server = manifests["networkpolicy.yaml"]["spec"]["ingress"][0]
     assert policy["spec"]["ingress"][0]["from"] == server["from"]
     labels = page["board-deployment.yaml"]["spec"]["template"]["metadata"]["labels"]
     admitted = server["from"][0]["podSelector"]["matchLabels"]

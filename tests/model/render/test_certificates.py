@@ -25,15 +25,15 @@ def test_the_probe_gives_the_server_its_renewed_certificate(name, tmp_path):
         folder = str(tmp_path / "tls")
         script.write_text(probe_script(server.plain_port, folder, str(tmp_path)))
 
-        def shown() -> str:
+        def fetch_certificate() -> str:
             assert shell.run(script, "alive").stdout == "PONG\n"
             return ssl.get_server_certificate((LOOPBACK, server.port))
 
-        before = shown()
-        assert shown() == before
+        before = fetch_certificate()
+        assert fetch_certificate() == before
         authority.certificate("tls", LOOPBACK)
-        assert shown() != before
+        assert fetch_certificate() != before
         (tmp_path / "tls/tls.crt").write_text("broken")
-        refused = shell.run(script, "alive")
-        assert refused.returncode == 0
-        assert "the certificate was not renewed: ERR" in refused.stdout
+        result = shell.run(script, "alive")
+        assert result.returncode == 0
+        assert "the certificate was not renewed: ERR" in result.stdout

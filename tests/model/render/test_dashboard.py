@@ -22,19 +22,23 @@ def model_in(config_map):
 
 
 def test_a_config_map_holds_the_dashboard_where_grafana_looks():
-    made = dashboard.dashboard(SPEC)
-    assert made["metadata"]["labels"]["grafana_dashboard"] == "1"
-    assert model_in(made) == dashboard.model(SPEC)
-    assert made == dashboard.dashboard(SPEC)
+    config_map = dashboard.dashboard(SPEC)
+    assert config_map["metadata"]["labels"]["grafana_dashboard"] == "1"
+    assert model_in(config_map) == dashboard.model(SPEC)
+    assert config_map == dashboard.dashboard(SPEC)
 
 
 def test_deployments_do_not_replace_each_others_dashboard():
-    made = [dashboard.dashboard(spec) for spec in (Spec(), Spec(namespace="b"), Spec(name="b"))]
-    for one, two in combinations(made, 2):
-        assert one["data"].keys().isdisjoint(two["data"])
-        assert model_in(one)["uid"] != model_in(two)["uid"]
-        assert model_in(one)["title"] != model_in(two)["title"]
-    assert all(len(model_in(one)["uid"]) <= 40 for one in made), "Grafana's limit"
+    config_maps = [
+        dashboard.dashboard(spec) for spec in (Spec(), Spec(namespace="b"), Spec(name="b"))
+    ]
+    for config_map, other_map in combinations(config_maps, 2):
+        assert config_map["data"].keys().isdisjoint(other_map["data"])
+        assert model_in(config_map)["uid"] != model_in(other_map)["uid"]
+        assert model_in(config_map)["title"] != model_in(other_map)["title"]
+    assert all(len(model_in(config_map)["uid"]) <= 40 for config_map in config_maps), (
+        "Grafana's limit"
+    )
 
 
 def test_panels_are_unique_and_do_not_overlap():
@@ -43,9 +47,9 @@ def test_panels_are_unique_and_do_not_overlap():
     assert len({panel["title"] for panel in panels}) == len(panels)
     cells = [
         (x, y)
-        for place in (panel["gridPos"] for panel in panels)
-        for x in range(place["x"], place["x"] + place["w"])
-        for y in range(place["y"], place["y"] + place["h"])
+        for position in (panel["gridPos"] for panel in panels)
+        for x in range(position["x"], position["x"] + position["w"])
+        for y in range(position["y"], position["y"] + position["h"])
     ]
     assert len(set(cells)) == len(cells)
     assert max(x for x, _y in cells) == 23
@@ -62,9 +66,9 @@ def test_panels_query_the_chosen_source_and_deployment():
         assert len({target["refId"] for target in targets}) == len(targets) > 0
         for target in targets:
             assert target["datasource"]["uid"] == f"${{{variable['name']}}}"
-            found = queries.selectors(target["expr"])
-            assert found
-            assert all('namespace="redis"' in matchers for _metric, matchers in found)
+            selectors = queries.selectors(target["expr"])
+            assert selectors
+            assert all('namespace="redis"' in matchers for _metric, matchers in selectors)
 
 
 def links(spec):
@@ -82,7 +86,7 @@ def test_links_lead_to_panels_and_runbooks_that_exist():
     document = "https://wiki.example/runbooks"
     spec = replace(SPEC, monitoring=replace(SPEC.monitoring, runbook_url=document))
     runbooks = {link["url"] for link in links(spec) if link["url"].startswith(document)}
-    alerts = {alert.rule(document)["annotations"]["runbook_url"] for alert in alerts_of(spec)}
+    alerts = {alert.to_rule(document)["annotations"]["runbook_url"] for alert in alerts_of(spec)}
     assert runbooks < alerts
     assert len(runbooks) == 5
 

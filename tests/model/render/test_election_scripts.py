@@ -29,32 +29,30 @@ def sh(shell_name, tmp_path):
     def run(*commands):
         script = tmp_path / "script.sh"
         script.write_text("\n".join((functions, *commands)))
-        ran = shell.run(script, environ={"ADDRESSES": "127.0.0.1"})
-        assert (ran.returncode, ran.stderr) == (0, "")
-        return ran.stdout.splitlines()
+        result = shell.run(script, environ={"ADDRESSES": "127.0.0.1"})
+        assert (result.returncode, result.stderr) == (0, "")
+        return result.stdout.splitlines()
 
     return run
 
 
-def random_line(dice):
-    state = dice.choice(["whole"] * 4 + ["empty", "repaired", "damaged", "unseen"])
+def random_line(rng):
+    state = rng.choice(["whole"] * 4 + ["empty", "repaired", "damaged", "unseen"])
     if state in ("empty", "unseen"):
         return election_table.line(state, 0, 0)
-    sequence = dice.randrange(3)
-    term = sequence and dice.randint(1, 2)
-    line = election_table.line(state, term, sequence, *(dice.randrange(2) for _ in range(3)))
-    return election_table.of(dice.choice("aaaab"), line)
+    sequence = rng.randrange(3)
+    term = sequence and rng.randint(1, 2)
+    line = election_table.line(state, term, sequence, *(rng.randrange(2) for _ in range(3)))
+    return election_table.of(rng.choice("aaaab"), line)
 
 
 @pytest.mark.slow
 def test_the_script_elects_the_same_member(sh):
-    dice = Random(1)  # noqa: S311  a seed
-    cases = [(lines, named) for lines, named, _winner in election_table.ELECTIONS.values()]
-    cases += [
-        ([random_line(dice) for _ in range(3)], dice.choice([None, 0, 2])) for _ in range(150)
-    ]
-    tables = (("\n".join(lines), -1 if named is None else named) for lines, named in cases)
-    printed = sh(*(f"echo $(echo '{table}' | elect {named})" for table, named in tables))
+    rng = Random(1)  # noqa: S311  a seed
+    cases = [(lines, master) for lines, master, _winner in election_table.ELECTIONS.values()]
+    cases += [([random_line(rng) for _ in range(3)], rng.choice([None, 0, 2])) for _ in range(150)]
+    tables = (("\n".join(lines), -1 if master is None else master) for lines, master in cases)
+    printed = sh(*(f"echo $(echo '{table}' | elect {master})" for table, master in tables))
     expected = [election.elect(list(map(election.parse_holding, lines)), n) for lines, n in cases]
     assert [int(word) if word else None for word in printed] == expected
 
@@ -72,7 +70,7 @@ def test_the_script_and_python_find_the_same_master_among_sentinels(sh):
         return f"{ask}; ADDRESSES='0 1 2'; echo $(named_master)"
 
     table = election_table.NAMED_MASTERS.values()
-    expected = [named for _views, named in table]
+    expected = [master for _views, master in table]
     assert [election.named_master(list(filter(None, views))) for views, _ in table] == expected
     assert [line or None for line in sh(*(command(views) for views, _ in table))] == expected
     assert sh(command((None, (1, "10.0.0.1"), None))) == [""], "a start trusted one sentinel"
@@ -120,8 +118,8 @@ def test_script_and_python_read_the_same_position(sh, tmp_path):
 
     def position():
         own, (line,) = holdings.read(data), sh('holding_in "$parts"')
-        for one in (own, election.parse_holding(line)):
-            yield one.state, *one.position, one.is_exact
+        for holding in (own, election.parse_holding(line)):
+            yield holding.state, *holding.position, holding.is_exact
 
     with running("--data", str(data), "--server", "embedded") as up:
         up.cli("config", "set", "appendfsync", "always")  # or a slow disk postpones the writes
@@ -141,19 +139,19 @@ def test_script_and_python_read_the_same_position(sh, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("by", ["python", "script"])
 def test_removes_least_valuable_copy_over_the_limit(sh, tmp_path, by):
-    parts, said = tmp_path / "data" / guard.FOLDER, []
+    parts, messages = tmp_path / "data" / guard.FOLDER, []
     for sequence in (30, 10, 20, 1):
         stamp = Stamp(50 - sequence, sequence, "aa")  # each promoted backup has a later term
         parts.mkdir(parents=True)
         (parts / guard.MANIFEST).write_text("file a.aof seq 1 type i\n")
         (parts / "a.aof").write_text(stamp.code + "\r\n")
         if by == "script":
-            said += [line for line in sh('keep "$parts"') if "removed" in line]
+            messages += [line for line in sh('keep "$parts"') if "removed" in line]
         else:
-            said += kept.keep(parts.parent, election.Holding("damaged", stamp))[1]
+            messages += kept.keep(parts.parent, election.Holding("damaged", stamp))[1]
     left = {(copy / kept.POSITION).read_text() for copy in kept.copies(parts.parent)}
     assert left == {"20 30 0\n", "30 20 0\n", "49 1 0\n"}
-    assert len(said) == 1
+    assert len(messages) == 1
 
 
 @pytest.mark.slow

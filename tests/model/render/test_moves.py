@@ -21,9 +21,9 @@ ROOT = "apps/infrastructure/redis"
 NEVER = "cannot read data written by redis 8.0.2"
 
 
-def rendered(**said: Any) -> trees.Tree:
-    said["gitops"] = {"repoURL": "ssh://git.local/app.git"}
-    return _tree(specfile.read(json.dumps(said), source="sturdis.yaml"))
+def rendered(**spec_values: Any) -> trees.Tree:
+    spec_values["gitops"] = {"repoURL": "ssh://git.local/app.git"}
+    return _tree(specfile.read(json.dumps(spec_values), source="sturdis.yaml"))
 
 
 def _tree(file: SpecFile) -> trees.Tree:
@@ -41,17 +41,19 @@ def planned(old: trees.Tree, new: trees.Tree) -> trees.RenderPlan:
 
 @pytest.mark.parametrize("image", ["redis:7.0.15", "valkey/valkey:9.1.2"])
 def test_reports_incompatible_server_in_every_environment(image):
-    old, new = (rendered(engine=engine(one)) for one in ("redis:8.0.2", image))
+    old, new = (rendered(engine=engine(image_name)) for image_name in ("redis:8.0.2", image))
     plan = planned(old, new)
-    assert [one.partition(":")[0] for one in plan.problems] == [
+    assert [problem.partition(":")[0] for problem in plan.problems] == [
         "base", "overlays/prod", "overlays/stage",
     ]  # fmt: skip
-    assert all(NEVER in one for one in plan.problems)
+    assert all(NEVER in problem for problem in plan.problems)
     assert plan_screen.message("problem", plan.problems[0]) == f"problem: {plan.problems[0]}"
 
 
 def test_irreversible_upgrade_is_a_note():
-    old, new = (rendered(engine=engine(one)) for one in ("redis:7.0.15", "redis:8.0.2"))
+    old, new = (
+        rendered(engine=engine(image_name)) for image_name in ("redis:7.0.15", "redis:8.0.2")
+    )
     plan = planned(old, new)
     assert plan.problems == ()
     assert "cannot be rolled back" in plan.notes[0]
@@ -85,10 +87,10 @@ def test_ignores_malformed_edited_files(text):
 @settings(max_examples=25)
 def test_images_in_a_tree_match_the_specs(file):
     root = f"{trees.APPS}/{file.base.spec.name}"
-    wanted = {"base": engine_image(file.base.spec)}
+    expected = {"base": engine_image(file.base.spec)}
     for name, deployment in file.environments.items():
-        wanted[f"overlays/{name}"] = engine_image(deployment.spec)
-    assert trees.images(root, _tree(file)) == wanted
+        expected[f"overlays/{name}"] = engine_image(deployment.spec)
+    assert trees.images(root, _tree(file)) == expected
 
 
 def test_unchanged_server_gives_no_note():

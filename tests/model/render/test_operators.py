@@ -38,16 +38,16 @@ def test_extra_settings_take_precedence(tmp_path, program):
     conf.write_text(OWN.format(additional=additional))
     wrapper = wrapped(tmp_path / "server", f'exec {program} {conf} "$@"')
     (tmp_path / "data").mkdir()
-    with scratch.serving(wrapper, tmp_path / "data", ()) as (link, _address):
-        found = {name: setting(link, name) for name in ("save", "appendonly", "maxmemory-policy")}
-        assert found == {"save": "", "appendonly": "yes", "maxmemory-policy": "noeviction"}
-        assert int(setting(link, "maxmemory")) == 644_245_094
-        reply = text(link.call("SET", "a", "1"))
+    with scratch.serving(wrapper, tmp_path / "data", ()) as (conn, _address):
+        config = {name: setting(conn, name) for name in ("save", "appendonly", "maxmemory-policy")}
+        assert config == {"save": "", "appendonly": "yes", "maxmemory-policy": "noeviction"}
+        assert int(setting(conn, "maxmemory")) == 644_245_094
+        reply = text(conn.call("SET", "a", "1"))
         assert reply.startswith("NOREPLICAS"), "a master that is cut off takes no writes"
 
 
-def setting(link: Link, name: str) -> str:
-    _name, value = texts(link.call("CONFIG", "GET", name))
+def setting(conn: Link, name: str) -> str:
+    _name, value = texts(conn.call("CONFIG", "GET", name))
     return value
 
 
@@ -55,8 +55,8 @@ PASSWORD = "a-test-password"
 CLOSED = ("--requirepass", PASSWORD, "--masterauth", PASSWORD)
 
 
-def cli(server: Server, *words: object) -> str:
-    command = ["redis-cli", "-h", LOOPBACK, "-p", str(server.port), *map(str, words)]
+def cli(server: Server, *args: object) -> str:
+    command = ["redis-cli", "-h", LOOPBACK, "-p", str(server.port), *map(str, args)]
     environment = {"PATH": os.environ["PATH"], "REDISCLI_AUTH": PASSWORD}
     return subprocess.check_output(command, env=environment, text=True).strip()
 
@@ -158,9 +158,9 @@ def test_sentinel_is_ready_with_a_master_and_survives_restart(tmp_path):
 
 
 def test_cli_states_the_drawbacks_first():
-    shown = sturdis("render", "--as", "dragonfly")
-    assert shown.returncode == 0
-    assert shown.stdout.startswith("# there is no append-only file")
-    assert "warning: there is no append-only file" in shown.stderr
-    refused = sturdis("render", "--as", "operator", "--helm")
-    assert "--helm cannot be combined with --as" in refused.stderr
+    result = sturdis("render", "--as", "dragonfly")
+    assert result.returncode == 0
+    assert result.stdout.startswith("# there is no append-only file")
+    assert "warning: there is no append-only file" in result.stderr
+    failed_result = sturdis("render", "--as", "operator", "--helm")
+    assert "--helm cannot be combined with --as" in failed_result.stderr

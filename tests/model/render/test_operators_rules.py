@@ -49,11 +49,11 @@ def strict(schema: Any) -> Any:
     """Refuse unknown fields, which the API server would drop without a word."""
     match schema:
         case dict():
-            found = {key: strict(value) for key, value in schema.items()}
+            strict_schema = {key: strict(value) for key, value in schema.items()}
             free = schema.get("x-kubernetes-preserve-unknown-fields")
             if isinstance(schema.get("properties"), dict) and not free and "type" in schema:
-                found.setdefault("additionalProperties", False)
-            return found
+                strict_schema.setdefault("additionalProperties", False)
+            return strict_schema
         case list():
             return [strict(item) for item in schema]
     return schema
@@ -61,7 +61,7 @@ def strict(schema: Any) -> Any:
 
 @pytest.fixture(scope="module")
 def validators() -> dict[str, Any]:
-    found = {}
+    by_kind = {}
     for path in DEFINITIONS.glob("*.xz"):
         definition = yaml.load(lzma.decompress(path.read_bytes()), Loader=yaml.CSafeLoader)
         (version,) = definition["spec"]["versions"]
@@ -70,8 +70,8 @@ def validators() -> dict[str, Any]:
         )
         schema = strict(version["schema"]["openAPIV3Schema"])
         schema["properties"]["metadata"] = {"type": "object"}
-        found[kind] = jsonschema_rs.validator_for(schema)
-    return found
+        by_kind[kind] = jsonschema_rs.validator_for(schema)
+    return by_kind
 
 
 @pytest.mark.parametrize("spec", SPECS, ids=["default", "full"])
@@ -112,13 +112,13 @@ def test_names_do_not_collide_with_the_deployment():
     taken = {item["metadata"]["name"] for item in objects.deployment(Spec()).values()}
     _config, replication, sentinel = operators.redis_operator(Spec()).objects
     *_others, dragonfly = operators.dragonfly(Spec()).objects
-    made = {  # what the operators name their objects
+    generated_names = {  # what the operators name their objects
         replication["metadata"]["name"],
         f"{sentinel['metadata']['name']}-sentinel",
         f"{sentinel['metadata']['name']}-sentinel-headless",
         dragonfly["metadata"]["name"],
     }
-    assert not taken & made
+    assert not taken & generated_names
 
 
 def test_sentinels_monitor_only_their_own_master():
@@ -208,8 +208,8 @@ def test_labels_reach_the_pods_unless_the_operator_selects_by_them():
     redis, dragonfly = operators.redis_operator(spec), operators.dragonfly(spec)
     inherited = [item["metadata"] for item in redis.objects]
     inherited.append(dragonfly.objects[-1]["spec"]["podMetadata"])
-    for found in inherited:
-        assert found["labels"].keys() & spec.labels.keys() == {"team"}
+    for object_metadata in inherited:
+        assert object_metadata["labels"].keys() & spec.labels.keys() == {"team"}
     for rendered in (redis, dragonfly):
         assert any(cost.endswith("left out: app, role") for cost in rendered.costs)
 

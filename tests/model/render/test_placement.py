@@ -90,9 +90,9 @@ def test_server_cpu_limit_gives_every_container_one():
 
 
 def test_spec_labels_and_annotations_reach_every_object():
-    found = deployment("labels: {release: monitoring}\nannotations: {example.com/team: jobs}")
-    pod = found["statefulset.yaml"]["spec"]["template"]
-    for manifest in (*found.values(), pod):
+    manifests = deployment("labels: {release: monitoring}\nannotations: {example.com/team: jobs}")
+    pod = manifests["statefulset.yaml"]["spec"]["template"]
+    for manifest in (*manifests.values(), pod):
         assert manifest["metadata"]["labels"]["release"] == "monitoring"
         assert manifest["metadata"]["annotations"]["example.com/team"] == "jobs"
 
@@ -111,26 +111,28 @@ def test_null_storage_class_uses_the_cluster_default():
 
 
 def test_an_existing_claim_is_mounted_and_no_other_is_made():
-    found = deployment("storage: {existingClaim: jobs}")
-    workload = found["statefulset.yaml"]["spec"]
+    manifests = deployment("storage: {existingClaim: jobs}")
+    workload = manifests["statefulset.yaml"]["spec"]
     assert "volumeClaimTemplates" not in workload
     volume = {"name": "data", "persistentVolumeClaim": {"claimName": "jobs"}}
     assert volume in workload["template"]["spec"]["volumes"]
-    assert 'persistentvolumeclaim="jobs"' in str(found["prometheusrule.yaml"])
+    assert 'persistentvolumeclaim="jobs"' in str(manifests["prometheusrule.yaml"])
 
 
 def test_alerts_link_to_the_configured_runbook_url():
-    found = deployment("monitoring: {runbookURL: 'https://wiki.local/redis'}")
-    (group,) = found["prometheusrule.yaml"]["spec"]["groups"]
+    manifests = deployment("monitoring: {runbookURL: 'https://wiki.local/redis'}")
+    (group,) = manifests["prometheusrule.yaml"]["spec"]["groups"]
     links = [rule["annotations"]["runbook_url"] for rule in group["rules"]]
     assert links[0] == "https://wiki.local/redis#redisdown"
 
 
 def test_disabling_argo_cd_changes_nothing_else():
     file = specfile.read("", source="sturdis.yaml")
-    whole, rest = (tree.tree(file, source) for source in (Source("ssh://git.local/app.git"), None))
-    assert whole.keys() - rest.keys() == {"apps/infrastructure/redis.yaml"}
-    assert rest.items() <= whole.items()
+    full_tree, rest = (
+        tree.tree(file, source) for source in (Source("ssh://git.local/app.git"), None)
+    )
+    assert full_tree.keys() - rest.keys() == {"apps/infrastructure/redis.yaml"}
+    assert rest.items() <= full_tree.items()
 
 
 def test_environment_can_reset_storage_class_and_drop_a_label():
@@ -138,7 +140,7 @@ def test_environment_can_reset_storage_class_and_drop_a_label():
         "labels: {a: b, c: d}\nenvironments: {prod: {storage: {class: null}, labels: {a: null}}}",
         source="sturdis.yaml",
     )
-    prod = file.deployment("prod").spec
+    prod = file.get_deployment("prod").spec
     assert (prod.storage.storage_class, prod.labels) == (None, {"c": "d"})
     assert file.base.spec.storage.storage_class == "longhorn-replicated"
     written = tree.tree(file, None)[
@@ -148,10 +150,10 @@ def test_environment_can_reset_storage_class_and_drop_a_label():
 
 
 def test_tls_port_is_separate_from_the_probe_port():
-    found = deployment("access: {tlsSecret: redis-tls, networkPolicy: true}")
-    assert [port["port"] for port in found["service.yaml"]["spec"]["ports"]] == [6379, 6380]
-    clients, _metrics = found["networkpolicy.yaml"]["spec"]["ingress"]
+    manifests = deployment("access: {tlsSecret: redis-tls, networkPolicy: true}")
+    assert [port["port"] for port in manifests["service.yaml"]["spec"]["ports"]] == [6379, 6380]
+    clients, _metrics = manifests["networkpolicy.yaml"]["spec"]["ingress"]
     assert [port["port"] for port in clients["ports"]] == ["redis", "redis-tls"]
-    volumes = found["statefulset.yaml"]["spec"]["template"]["spec"]["volumes"]
+    volumes = manifests["statefulset.yaml"]["spec"]["template"]["spec"]["volumes"]
     assert {"name": "tls", "secret": {"secretName": "redis-tls", "defaultMode": 0o440}} in volumes
-    assert "tls-port 6380" in found["configmap.yaml"]["data"]["redis.conf"].splitlines()
+    assert "tls-port 6380" in manifests["configmap.yaml"]["data"]["redis.conf"].splitlines()

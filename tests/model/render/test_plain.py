@@ -97,25 +97,25 @@ def test_comments_explain_the_probes_and_maxmemory_with_the_rendered_values(more
     ],
 )
 def test_a_key_that_needs_more_names_the_profile(line, key):
-    with pytest.raises(SpecError) as refusal:
+    with pytest.raises(SpecError) as exc_info:
         read(f"profile: plain\n{line}")
-    assert f"line 2: {key}: profile: plain does not include" in refusal.value.why
+    assert f"line 2: {key}: profile: plain does not include" in exc_info.value.why
 
 
 @pytest.mark.pure
 @pytest.mark.parametrize("text", ["profile: plain", "environments: {prod: {profile: plain}}"])
 def test_the_output_of_spec_show_is_the_same_spec(text):
-    shown = read(show.annotated(read(text)))
-    assert shown.deployment("prod").spec == read(text).deployment("prod").spec
+    reparsed = read(show.annotated(read(text)))
+    assert reparsed.get_deployment("prod").spec == read(text).get_deployment("prod").spec
 
 
 @pytest.mark.pure
 def test_only_plain_rejects_proxy_keys_without_effect():
     text = "proxy: {everyNode: true, image: null, sameNode: true}\narchive: {maxLoss: 10s}"
     assert read(text).base.spec.proxy.every_node
-    with pytest.raises(SpecError) as refusal:
+    with pytest.raises(SpecError) as exc_info:
         read(f"profile: plain\n{text}")
-    assert "line 2: proxy.everyNode: there is no proxy with proxy.image: null" in refusal.value.why
+    assert "line 2: proxy.everyNode: there is no proxy with proxy.image: null" in exc_info.value.why
 
 
 class Container:
@@ -131,11 +131,11 @@ class Container:
         self.environ = {"PATH": self.shell.path} | (PASSWORDS if secret else {})
 
     def start(self):
-        words = [word.replace("/data", str(self.folder)) for word in self.manifest["command"]]
-        words[:1] = self.shell.command
-        words = [word.replace(plain.SOCKET, f"{plain.SOCKET}.{self.port}") for word in words]
-        words += [f"--bind {LOOPBACK}", f"--port {self.port}"]
-        return subprocess.Popen(words, env=self.environ)
+        argv = [word.replace("/data", str(self.folder)) for word in self.manifest["command"]]
+        argv[:1] = self.shell.command
+        argv = [word.replace(plain.SOCKET, f"{plain.SOCKET}.{self.port}") for word in argv]
+        argv += [f"--bind {LOOPBACK}", f"--port {self.port}"]
+        return subprocess.Popen(argv, env=self.environ)
 
     @contextlib.contextmanager
     def running(self):
@@ -160,11 +160,11 @@ class Container:
 def test_the_server_has_the_settings_of_the_full_profile(server, shell, tmp_path):
     container = Container(server, shell, tmp_path, secret=None)
     setup = redis_conf.ServerSetup(str(tmp_path), LOOPBACK, container.port)
-    with container.running(), container.link() as link:
+    with container.running(), container.link() as conn:
         assert container.passes("livenessProbe")
         for directive in redis_conf.directives(container.spec, setup):
             if directive.name != "rename-command":
-                _name, value = link.call("CONFIG", "GET", directive.name)
+                _name, value = conn.call("CONFIG", "GET", directive.name)
                 assert value.decode() == " ".join(directive.arguments), directive.name
     assert not container.passes("livenessProbe")
 
@@ -179,18 +179,18 @@ def test_any_password_works_and_is_on_no_command_line(server, shell, tmp_path, c
         assert "--appendonly yes" in arguments
         assert "s3cret" not in arguments
         assert ports.ping_port(LOOPBACK, container.port).startswith("-NOAUTH")
-        with container.link(password=PASSWORDS["PREVIOUS_PASSWORD"]) as link:
-            assert link.call("ACL", "USERS") == (b"default", b"exporter", b"sturdis")
-            assert link.call("CONFIG", "SET", "maxclients", 1) == b"OK"
+        with container.link(password=PASSWORDS["PREVIOUS_PASSWORD"]) as conn:
+            assert conn.call("ACL", "USERS") == (b"default", b"exporter", b"sturdis")
+            assert conn.call("CONFIG", "SET", "maxclients", 1) == b"OK"
             assert container.passes("livenessProbe")
     assert not container.passes("livenessProbe")
 
     container.environ["REDISCLI_AUTH"] = ""
-    with container.start() as refused:
+    with container.start() as failing_process:
         try:
-            assert refused.wait(60) != 0
+            assert failing_process.wait(60) != 0
         finally:
-            refused.kill()
+            failing_process.kill()
     assert "s3cret" not in "".join(capfd.readouterr())
 
 
@@ -220,10 +220,8 @@ def test_a_new_exporter_is_refused_no_command(server, shell, tmp_path):
 def test_commandlog_is_allowed_only_on_versions_that_have_it(version, rule, shell):
     script = f'{redis_conf.COMMANDLOG_RULE}server() {{ echo "{version} sha=0:0"; }}\n'
     command = ["busybox", "sh"] if shell == "busybox" else [shell]
-    printed = subprocess.check_output(
-        [*command, "-c", f"{script}commandlog_rule server"], text=True
-    )
-    assert printed.strip() == rule
+    output = subprocess.check_output([*command, "-c", f"{script}commandlog_rule server"], text=True)
+    assert output.strip() == rule
 
 
 LOAD = """
@@ -244,36 +242,36 @@ process.exit();
 LATER = "redis.call('RPOPLPUSH', KEYS[1], KEYS[2]) return redis.call('LPUSH', KEYS[1], 'later')"
 
 
-def lasting_contents(link):
-    keys = [key for key in link.call("KEYS", "*") if not key.endswith((b"lock", b"stalled-check"))]
-    return {key: value_of(link, key) for key in keys}
+def lasting_contents(conn):
+    keys = [key for key in conn.call("KEYS", "*") if not key.endswith((b"lock", b"stalled-check"))]
+    return {key: value_of(conn, key) for key in keys}
 
 
 def harmed_by_cuts(container, seed, count):
     """Truncate the AOF at random offsets and return those that cause corruption."""
-    parts, whole = container.folder / "appendonlydir", container.folder / "whole"
-    with container.running(), container.link() as link:
+    parts, intact_dir = container.folder / "appendonlydir", container.folder / "whole"
+    with container.running(), container.link() as conn:
         node = [tiers.program("node"), "--input-type=module", "-e", LOAD, str(container.port)]
         subprocess.run(node, cwd=ROOT / "examples/bullmq", check=True, timeout=120)
-        wait_until_written(link)
-    parts.rename(whole)
-    (increment,) = whole.glob("*.incr.aof")
+        wait_until_written(conn)
+    parts.rename(intact_dir)
+    (increment,) = intact_dir.glob("*.incr.aof")
     harmed = []
-    chance = random.Random(seed)  # noqa: S311
-    for cut in chance.sample(range(increment.stat().st_size), count):
+    rng = random.Random(seed)  # noqa: S311
+    for cut in rng.sample(range(increment.stat().st_size), count):
         shutil.rmtree(parts, ignore_errors=True)
-        shutil.copytree(whole, parts)
+        shutil.copytree(intact_dir, parts)
         os.truncate(parts / increment.name, cut)
         states = []
         for start in range(3):
-            with container.running(), container.link() as link:
+            with container.running(), container.link() as conn:
                 if start == 0:
-                    link.call("SET", "later", cut)
+                    conn.call("SET", "later", cut)
                 if start == 0 and cut % 2:  # a later transaction would end an open one
-                    link.call("EVAL", LATER, 2, "bull:mails:wait", "bull:mails:active")
-                    link.call("EVAL", LATER, 2, "bull:mails:wait", "bull:mails:active")
-                states.append(lasting_contents(link))
-                wait_until_written(link)
+                    conn.call("EVAL", LATER, 2, "bull:mails:wait", "bull:mails:active")
+                    conn.call("EVAL", LATER, 2, "bull:mails:wait", "bull:mails:active")
+                states.append(lasting_contents(conn))
+                wait_until_written(conn)
         if not states[0] == states[1] == states[2]:
             harmed.append(cut)
         elif sturdis("doctor", "--data", str(container.folder)).returncode:
@@ -299,12 +297,12 @@ def test_only_a_torn_file_is_loaded_twice_and_damage_is_left_alone(server, shell
 
     def loads():
         capfd.readouterr()
-        with container.running(), container.link(password=PASSWORDS["REDISCLI_AUTH"]) as link:
-            link.call("CONFIG", "SET", "auto-aof-rewrite-percentage", 0)
-            wait_until(lambda: b"aof_rewrite_in_progress:0" in link.call("INFO"), "the rewrite")
+        with container.running(), container.link(password=PASSWORDS["REDISCLI_AUTH"]) as conn:
+            conn.call("CONFIG", "SET", "auto-aof-rewrite-percentage", 0)
+            wait_until(lambda: b"aof_rewrite_in_progress:0" in conn.call("INFO"), "the rewrite")
             for _ in range(9):
-                link.call("EVAL", LATER, 2, "a", "b")
-            wait_until_written(link)
+                conn.call("EVAL", LATER, 2, "a", "b")
+            wait_until_written(conn)
         return capfd.readouterr().out.count("DB loaded from append only file")
 
     assert (loads(), loads()) == (0, 1)
@@ -315,8 +313,8 @@ def test_only_a_torn_file_is_loaded_twice_and_damage_is_left_alone(server, shell
     increment = max(tmp_path.glob("appendonlydir/*.incr.aof"), key=os.path.getmtime)
     damaged = increment.read_bytes().replace(b"*3", b"?3", 1)
     increment.write_bytes(damaged)
-    with container.start() as refused:
-        assert refused.wait(60) != 0
+    with container.start() as failing_process:
+        assert failing_process.wait(60) != 0
     assert increment.read_bytes() == damaged
 
 
@@ -342,9 +340,7 @@ def test_a_job_that_a_full_server_rejects_is_not_added_later(server, shell, tmp_
     container = Container(server, shell, tmp_path, secret=None)
     node = [tiers.program("node"), "--input-type=module", "-e", ADD_WHILE_FULL, str(container.port)]
     with container.running():
-        printed = subprocess.check_output(
-            node, cwd=ROOT / "examples/bullmq", text=True, timeout=120
-        )
-    error, waiting = printed.splitlines()
+        output = subprocess.check_output(node, cwd=ROOT / "examples/bullmq", text=True, timeout=120)
+    error, waiting = output.splitlines()
     assert "OOM command not allowed" in error
     assert waiting == "after,before"

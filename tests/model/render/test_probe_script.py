@@ -42,10 +42,10 @@ class Probe:
     def ask(self, what: str, password: str | None = None) -> bool:
         """Ask once."""
         environ = {} if password is None else {"REDISCLI_AUTH": password}
-        answer = self._shell.run(self._script, what, environ=environ)
-        assert answer.returncode != 2
-        self.told = answer.stdout
-        return answer.returncode == 0
+        result = self._shell.run(self._script, what, environ=environ)
+        assert result.returncode != 2
+        self.told = result.stdout
+        return result.returncode == 0
 
     def both(self, password: str | None = None) -> tuple[bool, bool]:
         """Tell whether the server is alive, and whether it is ready."""
@@ -91,10 +91,10 @@ def test_a_password_is_read_from_the_environment(server, shell, tmp_path):
 def test_a_server_that_loads_is_alive_and_not_ready(server, shell, tmp_path):
     with (
         start_server(tmp_path / "data", server=server) as writer,
-        Link(Address(LOOPBACK, writer.port)) as link,
+        Link(Address(LOOPBACK, writer.port)) as conn,
     ):
-        link.call_all([("SET", f"k{number}", "v") for number in range(2000)])
-        link.call("SAVE")
+        conn.call_all([("SET", f"k{number}", "v") for number in range(2000)])
+        conn.call("SAVE")
     slowly = ("--key-load-delay", "5000", "--loading-process-events-interval-bytes", "1024")
     with probed(shell, tmp_path, server, *slowly, ready="-LOADING") as (_running, probe):
         probe.wait_for(ALIVE)
@@ -156,9 +156,9 @@ def test_probe_works_without_ping_permission(server, shell, tmp_path):
 def test_server_at_maxclients_is_alive_and_not_ready(password, server, shell, tmp_path):
     with (
         probed(shell, tmp_path, server) as (running, probe),
-        Link(Address(LOOPBACK, running.port)) as link,
+        Link(Address(LOOPBACK, running.port)) as conn,
     ):
-        link.call("CONFIG", "SET", "maxclients", 1)
+        conn.call("CONFIG", "SET", "maxclients", 1)
         probe.wait_for(ALIVE, password)
         assert "max number of clients" in probe.told
 
@@ -187,7 +187,7 @@ def test_frozen_server_fails_both_probes_in_time(server, shell, tmp_path):
 def test_rejects_unknown_probe_kind(server, shell, tmp_path):
     script = tmp_path / "probe.sh"
     script.write_text(probe_script())
-    for words in ((), ("live",), ("", "alive")):
-        answer = shell.run(script, *words)
-        assert (answer.returncode, answer.stdout) == (2, "")
-        assert "alive|ready" in answer.stderr
+    for args in ((), ("live",), ("", "alive")):
+        result = shell.run(script, *args)
+        assert (result.returncode, result.stdout) == (2, "")
+        assert "alive|ready" in result.stderr

@@ -40,11 +40,11 @@ class Client:
     def __exit__(self, *_error):
         self.socket.close()
 
-    def call(self, *words):
+    def call(self, *args):
         """Return the raw reply; empty: the connection has ended."""
-        body = "".join(f"${len(str(word))}\r\n{word}\r\n" for word in words)
+        body = "".join(f"${len(str(word))}\r\n{word}\r\n" for word in args)
         try:
-            self.socket.sendall(f"*{len(words)}\r\n{body}".encode())
+            self.socket.sendall(f"*{len(args)}\r\n{body}".encode())
             return self.socket.recv(4096).decode()
         except ConnectionError:
             return ""
@@ -55,10 +55,10 @@ class Client:
         return reply.split()[-1] if reply else ""
 
 
-def call(host, port, *words):
+def call(host, port, *args):
     try:
         with Client(host, port) as client:
-            return client.call(*words)
+            return client.call(*args)
     except ConnectionRefusedError:
         return ""
 
@@ -78,21 +78,21 @@ class Rig:
 
     def connect(self, host):
         """Return a connection through the proxy, once that leads to `host`."""
-        found = []
+        clients = []
 
         def leads_there():
             with contextlib.suppress(ConnectionRefusedError):
                 client = Client(PROXY, self.port)
                 reached = client.server()
                 if reached == host:
-                    found.append(client)
+                    clients.append(client)
                 else:
                     client.socket.close()
                     assert not reached, f"the proxy leads to {reached}"
-            return bool(found)
+            return bool(clients)
 
         wait_until(leads_there, f"the proxy to lead to {host}", seconds=60)
-        return found[0]
+        return clients[0]
 
     def health(self, path):
         with contextlib.closing(http.client.HTTPConnection(PROXY, self.health_port)) as connection:
@@ -106,13 +106,13 @@ def start(stack, *command, **options):
     return process
 
 
-def start_redis(stack, folder: Path, host, port, *more):
+def start_redis(stack, folder: Path, host, port, *extra_args):
     folder.mkdir()
     conf = folder / "redis.conf"
     quoted = PASSWORD.encode().hex("x").replace("x", "\\x")
     users = f'user sturdis on ">\\x{quoted}" ~* &* +@all'
     conf.write_text(f"bind {host}\nport {port}\ndir {folder}\nprotected-mode no\n{users}\n")
-    process = start(stack, "redis-server", conf, *more, stdout=subprocess.DEVNULL)
+    process = start(stack, "redis-server", conf, *extra_args, stdout=subprocess.DEVNULL)
     wait_until(lambda: call(host, port, "PING") == "+PONG\r\n", f"{host}:{port}")
     return process
 
@@ -128,14 +128,14 @@ def rig(tmp_path):
     environ = {haproxy_conf.address_variable(number): host for number, host in enumerate(HOSTS)}
     environ |= {haproxy_conf.OWN_ADDRESS: PROXY, "STURDIS_PASSWORD": PASSWORD}
     with contextlib.ExitStack() as stack:
-        found = Rig(port, sentinel_port, health_port, {})
+        test_rig = Rig(port, sentinel_port, health_port, {})
         for host in HOSTS:
             options = ("--replica-announce-ip", host, "--enable-debug-command", "yes")
-            found.servers[host] = start_redis(stack, tmp_path / host, host, port, *options)
+            test_rig.servers[host] = start_redis(stack, tmp_path / host, host, port, *options)
             start_redis(stack, tmp_path / f"{host}-sentinel", host, sentinel_port, "--sentinel")
-        found.name(HOSTS[1], *HOSTS)
+        test_rig.name(HOSTS[1], *HOSTS)
         start(stack, "haproxy", "-db", "-f", tmp_path / "haproxy.cfg", env=os.environ | environ)
-        yield found
+        yield test_rig
 
 
 @pytest.mark.slow

@@ -24,59 +24,67 @@ def ports(service):
 
 
 def test_only_the_client_service_selects_the_proxy():
-    found = objects.deployment(Spec(topology="sentinel", access=Access(tls_secret="tls")))
-    proxy = found["proxy-deployment.yaml"]["spec"]["template"]
-    services = {name: one for name, one in found.items() if one["kind"] == "Service"}
-    assert [name for name, one in services.items() if selects(one, proxy)] == ["service.yaml"]
-    assert not selects(found["service.yaml"], found["statefulset.yaml"]["spec"]["template"])
-    assert ports(found["service.yaml"]) == ports(found["service-1.yaml"]) == [6379, 6380, 26379]
+    manifests = objects.deployment(Spec(topology="sentinel", access=Access(tls_secret="tls")))
+    proxy = manifests["proxy-deployment.yaml"]["spec"]["template"]
+    services = {
+        name: manifest for name, manifest in manifests.items() if manifest["kind"] == "Service"
+    }
+    assert [name for name, manifest in services.items() if selects(manifest, proxy)] == [
+        "service.yaml"
+    ]
+    assert not selects(manifests["service.yaml"], manifests["statefulset.yaml"]["spec"]["template"])
+    assert (
+        ports(manifests["service.yaml"])
+        == ports(manifests["service-1.yaml"])
+        == [6379, 6380, 26379]
+    )
 
 
 def test_network_policies_admit_the_proxy_and_its_clients():
     access = Access(network_policy=True, client_namespaces=("shop",))
-    found = objects.deployment(Spec(topology="sentinel", access=access))
-    rule = found["networkpolicy.yaml"]["spec"]["ingress"][0]
-    labels = found["proxy-deployment.yaml"]["spec"]["template"]["metadata"]["labels"]
+    manifests = objects.deployment(Spec(topology="sentinel", access=access))
+    rule = manifests["networkpolicy.yaml"]["spec"]["ingress"][0]
+    labels = manifests["proxy-deployment.yaml"]["spec"]["template"]["metadata"]["labels"]
     assert rule["from"][0]["podSelector"]["matchLabels"].items() <= labels.items()
-    assert found["proxy-networkpolicy.yaml"]["spec"]["ingress"] == [rule]
+    assert manifests["proxy-networkpolicy.yaml"]["spec"]["ingress"] == [rule]
 
 
 def test_service_without_proxy_includes_unready_sentinels():
-    found = objects.deployment(WITHOUT)
-    assert not [name for name in found if name.startswith("proxy")]
-    assert ports(found["service.yaml"]) == [26379]
-    assert found["service.yaml"]["spec"]["publishNotReadyAddresses"]
+    manifests = objects.deployment(WITHOUT)
+    assert not [name for name in manifests if name.startswith("proxy")]
+    assert ports(manifests["service.yaml"]) == [26379]
+    assert manifests["service.yaml"]["spec"]["publishNotReadyAddresses"]
 
 
 def judged(live, check="cluster.service", spec=SENTINEL, **facts):
     pod = copy.deepcopy(objects.deployment(SENTINEL)["statefulset.yaml"]["spec"]["template"])
     pod["metadata"]["name"] = "redis-0"
     findings = checks.check(spec, seen(live=live, pod=pod, **facts)).findings
-    return next(one for one in findings if one.check == check)
+    return next(finding for finding in findings if finding.check == check)
 
 
 @pytest.mark.parametrize(
     ("ready", "verdict"), [(2, Verdict.PASS), (1, Verdict.WARN), (0, Verdict.FAIL)]
 )
 def test_verify_counts_the_proxys_ready_pods(ready, verdict):
-    live = {ref_of(one): one for one in objects.deployment(SENTINEL).values()}
+    live = {ref_of(manifest): manifest for manifest in objects.deployment(SENTINEL).values()}
     live[Ref(DEPLOYMENT, "redis-proxy", "redis")]["status"] = {"readyReplicas": ready}
     assert judged(live).verdict is verdict
 
 
 def test_legacy_service_warns_and_is_probed_at_the_sentinel_port():
-    live = {ref_of(one): one for one in objects.deployment(WITHOUT).values()}
+    live = {ref_of(manifest): manifest for manifest in objects.deployment(WITHOUT).values()}
     assert judged(live).verdict is Verdict.WARN
     assert objects.served_port(SENTINEL, live[Ref(SERVICE, "redis", "redis")]) == 26379
 
 
 def test_clients_use_the_proxy_on_their_own_node():
-    found = objects.deployment(EVERY_NODE)
-    proxy = found["proxy-daemonset.yaml"]["spec"]["template"]
-    assert selects(found["service.yaml"], proxy)
-    assert found["service.yaml"]["spec"]["internalTrafficPolicy"] == "Local"
+    manifests = objects.deployment(EVERY_NODE)
+    proxy = manifests["proxy-daemonset.yaml"]["spec"]["template"]
+    assert selects(manifests["service.yaml"], proxy)
+    assert manifests["service.yaml"]["spec"]["internalTrafficPolicy"] == "Local"
     assert proxy["spec"]["tolerations"] == [{"operator": "Exists"}]
-    assert not {"proxy-deployment.yaml", "proxy-poddisruptionbudget.yaml"} & set(found)
+    assert not {"proxy-deployment.yaml", "proxy-poddisruptionbudget.yaml"} & set(manifests)
     assert not network.lost_node_notice(EVERY_NODE)
     for other in (Spec(), SENTINEL, WITHOUT):
         assert "socketTimeout" in network.lost_node_notice(other)
@@ -97,7 +105,7 @@ def test_per_node_proxy_of_a_single_server_needs_no_secret(profile):
 
 @pytest.mark.parametrize(("ready", "verdict"), [(5, Verdict.PASS), (4, Verdict.WARN)])
 def test_verify_wants_a_proxy_on_each_node(ready, verdict):
-    live = {ref_of(one): one for one in objects.deployment(EVERY_NODE).values()}
+    live = {ref_of(manifest): manifest for manifest in objects.deployment(EVERY_NODE).values()}
     status = {"numberReady": ready, "desiredNumberScheduled": 5}
     live[Ref(DAEMON_SET, "redis-proxy", "redis")]["status"] = status
     assert judged(live, spec=EVERY_NODE).verdict is verdict
@@ -113,8 +121,8 @@ def test_verify_wants_a_proxy_on_each_node(ready, verdict):
     ],
 )
 def test_verify_says_where_the_pods_are(nodes, verdict, told):
-    live = {ref_of(one): one for one in objects.deployment(SENTINEL).values()}
+    live = {ref_of(manifest): manifest for manifest in objects.deployment(SENTINEL).values()}
     placed = {f"redis-{number}": node for number, node in enumerate(nodes)}
-    found = judged(live, "cluster.placement", nodes=placed)
-    assert found.verdict is verdict
-    assert told in found.seen
+    finding = judged(live, "cluster.placement", nodes=placed)
+    assert finding.verdict is verdict
+    assert told in finding.seen

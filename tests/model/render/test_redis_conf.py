@@ -88,4 +88,4 @@ def groups(match: re.Match[str]) -> tuple[str, str | None]:
 
 
 def unescape(text: str) -> str:
-    return re.sub(r"\\(.)", lambda found: ESCAPED.get(found[1], found[1]), text)
+    return re.sub(r"\\(.)", lambda match: ESCAPED.get(match[1], match[1]), text)

@@ -54,17 +54,17 @@ def test_check_shows_the_diff_and_writes_nothing(spec):
     assert sturdis("render", "-o", "out", "--check").returncode == 0
     before = files(spec / "out")
     (spec / "sturdis.yaml").write_text(SPEC + "persistence: {fsync: always}\n")
-    shown = sturdis("render", "-o", "out", "--check")
-    assert shown.returncode == 1
-    assert "-    appendfsync everysec" in shown.stdout
-    assert "+    appendfsync always" in shown.stdout
+    result = sturdis("render", "-o", "out", "--check")
+    assert result.returncode == 1
+    assert "-    appendfsync everysec" in result.stdout
+    assert "+    appendfsync always" in result.stdout
     assert files(spec / "out") == before
 
 
 def test_check_of_an_empty_folder_fails_and_makes_nothing(spec):
-    shown = sturdis("render", "-o", "none", "--check")
-    assert shown.returncode == 1
-    assert f"+++ b/{APPLICATION}" in shown.stdout
+    result = sturdis("render", "-o", "none", "--check")
+    assert result.returncode == 1
+    assert f"+++ b/{APPLICATION}" in result.stdout
     assert not (spec / "none").exists()
 
 
@@ -86,12 +86,12 @@ def test_overwriting_an_edited_file_requires_confirmation(spec):
     assert sturdis("render", "-o", "out", "--check").returncode == 1
     before = files(spec / "out")
     (spec / "sturdis.yaml").write_text(SPEC + "persistence: {fsync: always}\n")
-    refused = sturdis("render", "-o", "out")
-    assert refused.returncode == 2
-    assert "error[usage.not_agreed]" in refused.stderr
-    assert f"would be lost:\n  - {BASE}/service.yaml" in refused.stderr
-    assert "1 file was edited by hand" in refused.stderr
-    assert "replaced" not in refused.stderr
+    result = sturdis("render", "-o", "out")
+    assert result.returncode == 2
+    assert "error[usage.not_agreed]" in result.stderr
+    assert f"would be lost:\n  - {BASE}/service.yaml" in result.stderr
+    assert "1 file was edited by hand" in result.stderr
+    assert "replaced" not in result.stderr
     assert files(spec / "out") == before
     assert sturdis("render", "-o", "out", "--yes").returncode == 0
     assert "# mine" not in edited.read_text()
@@ -114,14 +114,14 @@ def test_files_beside_the_tree_are_left_alone(spec):
 
 
 def test_requires_a_repository_that_argo_cd_can_read(home):
-    refused = sturdis("render", "-o", "out")
-    assert (error_code(refused), refused.returncode) == ("spec.no_repository", 2)
+    result = sturdis("render", "-o", "out")
+    assert (error_code(result), result.returncode) == ("spec.no_repository", 2)
     assert not (home / "out").exists()
     assert sturdis("render", "--stdout").returncode == 0
 
 
-def git(*words: str) -> None:
-    subprocess.run(["git", *words], check=True, capture_output=True)
+def git(*args: str) -> None:
+    subprocess.run(["git", *args], check=True, capture_output=True)
 
 
 def test_repository_defaults_to_git_origin(home):
@@ -145,27 +145,27 @@ def test_env_selects_the_deployment_and_keeps_overlays(spec):
 
 def test_stdout_prints_the_objects_of_one_environment(spec):
     printed = sturdis("render", "--stdout", "--env", "prod")
-    found = {one["kind"]: one for one in yaml.safe_load_all(printed.stdout)}
-    (template,) = found["StatefulSet"]["spec"]["volumeClaimTemplates"]
+    by_kind = {manifest["kind"]: manifest for manifest in yaml.safe_load_all(printed.stdout)}
+    (template,) = by_kind["StatefulSet"]["spec"]["volumeClaimTemplates"]
     assert template["spec"]["resources"]["requests"]["storage"] == "20Gi"
 
 
 def test_unknown_environment_gets_a_suggestion(spec):
-    refused = sturdis("render", "-o", "out", "--env", "prd")
-    assert (error_code(refused), refused.returncode) == ("usage", 2)
-    assert "if you meant prod, pass --env prod" in refused.stderr
+    result = sturdis("render", "-o", "out", "--env", "prd")
+    assert (error_code(result), result.returncode) == ("usage", 2)
+    assert "if you meant prod, pass --env prod" in result.stderr
     assert not (spec / "out").exists()
 
 
 def test_json_reports_the_status_of_each_file(spec):
-    told = json.loads(sturdis("render", "-o", "out", "--json").stdout)
-    assert {"path": APPLICATION, "change": "new", "edited": False} in told["changes"]
+    report = json.loads(sturdis("render", "-o", "out", "--json").stdout)
+    assert {"path": APPLICATION, "change": "new", "edited": False} in report["changes"]
 
 
 def test_a_folder_that_cannot_be_written_is_an_error(spec):
     (spec / "out").write_text("a file\n")
-    refused = sturdis("render", "-o", "out")
-    assert error_code(refused) == "output.file"
+    result = sturdis("render", "-o", "out")
+    assert error_code(result) == "output.file"
     assert (spec / "out").read_text() == "a file\n"
 
 
@@ -184,18 +184,18 @@ def test_chart_needs_no_repository_and_supports_check(home):
 
 def test_stdout_gives_json_for_programs(spec):
     printed = json.loads(sturdis("render", "--stdout", "--json").stdout)
-    assert "StatefulSet" in [one["kind"] for one in printed]
+    assert "StatefulSet" in [manifest["kind"] for manifest in printed]
 
 
 @pytest.mark.slow
 def test_binary_file_is_reported_and_replaced_on_confirmation(spec):
     sturdis("render", "-o", "out")
-    spoilt = spec / "out" / APPLICATION
-    spoilt.write_bytes(b"\xff\n")
-    shown = sturdis("render", "-o", "out", "--check")
-    assert (shown.returncode, "-\udcff" in shown.stdout) == (1, True)
+    corrupt_file = spec / "out" / APPLICATION
+    corrupt_file.write_bytes(b"\xff\n")
+    result = sturdis("render", "-o", "out", "--check")
+    assert (result.returncode, "-\udcff" in result.stdout) == (1, True)
     assert sturdis("render", "-o", "out", "--yes").returncode == 0
-    assert b"Application" in spoilt.read_bytes()
+    assert b"Application" in corrupt_file.read_bytes()
 
 
 def test_rewrites_invalid_checksums(spec):
@@ -237,9 +237,9 @@ def test_does_not_follow_symlinks(part, spec):
     link.parent.mkdir(parents=True)
     link.symlink_to(spec / ("token" if part == APPLICATION else "."))
     for options in (["--check"], ["--yes"]):
-        answer = sturdis("render", "-o", "out", *options)
-        assert (answer.returncode, error_code(answer)) == (15, "output.file")
-        assert "s3cret" not in answer.stdout + answer.stderr
+        result = sturdis("render", "-o", "out", *options)
+        assert (result.returncode, error_code(result)) == (15, "output.file")
+        assert "s3cret" not in result.stdout + result.stderr
     assert (spec / "token").read_text() == "s3cret"
 
 
@@ -248,9 +248,9 @@ def test_reports_work_tree_that_git_cannot_read(spec):
     git("init", "-q", "repo")
     os.chown("repo", 12345, 12345)
     os.chown("repo/.git", 12345, 12345)
-    refused = sturdis("render", "-o", "repo")
-    assert error_code(refused) == "spec.work_tree"
-    assert "dubious ownership" in refused.stderr
+    result = sturdis("render", "-o", "repo")
+    assert error_code(result) == "spec.work_tree"
+    assert "dubious ownership" in result.stderr
 
 
 def test_empty_storage_class_means_default(spec):

@@ -32,39 +32,46 @@ def pod_of(spec: Spec):
 
 
 def container(spec: Spec, name: str):
-    return next(one for one in pod_of(spec)["containers"] if one["name"] == name)
+    return next(
+        container_spec
+        for container_spec in pod_of(spec)["containers"]
+        if container_spec["name"] == name
+    )
 
 
 def test_the_defaults_are_the_deployment_of_the_readme():
-    found = objects.deployment(Spec())
-    workload = found["statefulset.yaml"]
+    manifests = objects.deployment(Spec())
+    workload = manifests["statefulset.yaml"]
     assert workload["metadata"]["name"] == workload["metadata"]["namespace"] == "redis"
     assert workload["spec"]["replicas"] == 1
-    assert [one["name"] for one in pod_of(Spec())["containers"]] == ["redis", "redis-exporter"]
-    (port,) = found["service.yaml"]["spec"]["ports"]
-    assert (found["service.yaml"]["metadata"]["name"], port["port"]) == ("redis", 6379)
+    assert [container_spec["name"] for container_spec in pod_of(Spec())["containers"]] == [
+        "redis",
+        "redis-exporter",
+    ]
+    (port,) = manifests["service.yaml"]["spec"]["ports"]
+    assert (manifests["service.yaml"]["metadata"]["name"], port["port"]) == ("redis", 6379)
     (template,) = workload["spec"]["volumeClaimTemplates"]
     assert template["spec"]["storageClassName"] == "longhorn-replicated"
     assert template["spec"]["resources"] == {"requests": {"storage": "10Gi"}}
     assert container(Spec(), "redis-exporter")["ports"][0]["containerPort"] == 9121
-    assert found["servicemonitor.yaml"]["spec"]["endpoints"][0]["interval"] == "30s"
+    assert manifests["servicemonitor.yaml"]["spec"]["endpoints"][0]["interval"] == "30s"
 
 
 def test_the_servers_services_do_not_select_the_archiver():
     text = "archive: {store: 's3://jobs/redis'}\ntools: {image: 'sturdis:1'}"
-    found = objects.deployment(specfile.parse(text, source="sturdis.yaml"))
-    template = found["archive.yaml"]["spec"]["template"]
-    selected = found["service.yaml"]["spec"]["selector"].items()
+    manifests = objects.deployment(specfile.parse(text, source="sturdis.yaml"))
+    template = manifests["archive.yaml"]["spec"]["template"]
+    selected = manifests["service.yaml"]["spec"]["selector"].items()
     assert not selected <= template["metadata"]["labels"].items()
-    assert "repl-diskless-sync-delay 0" in found["configmap.yaml"]["data"]["redis.conf"]
+    assert "repl-diskless-sync-delay 0" in manifests["configmap.yaml"]["data"]["redis.conf"]
 
 
 def test_max_loss_reaches_server_and_archiver():
     text = "archive: {store: 's3://jobs/redis', maxLoss: 10s}\ntools: {image: 'sturdis:1'}"
-    found = objects.deployment(specfile.parse(text, source="sturdis.yaml"))
-    (archiver,) = found["archive.yaml"]["spec"]["template"]["spec"]["containers"]
+    manifests = objects.deployment(specfile.parse(text, source="sturdis.yaml"))
+    (archiver,) = manifests["archive.yaml"]["spec"]["template"]["spec"]["containers"]
     assert "--keep 30d --max-loss 10" in " ".join(archiver["args"])
-    assert "min-replicas-max-lag 4" in found["configmap.yaml"]["data"]["redis.conf"]
+    assert "min-replicas-max-lag 4" in manifests["configmap.yaml"]["data"]["redis.conf"]
 
 
 def test_claim_survives_statefulset_deletion_and_scaling():
@@ -85,9 +92,9 @@ def test_redis_conf_matches_up_but_listens_externally():
 @pytest.mark.parametrize(("environment", "size"), [("stage", "5Gi"), ("prod", "20Gi")])
 def test_overlay_holds_only_differences(environment, size):
     below = f"apps/infrastructure/redis/overlays/{environment}/"
-    found = {path: text for path, text in rendered().items() if path.startswith(below)}
-    assert list(found) == [below + "kustomization.yaml", below + "statefulset.patch.yaml"]
-    (operation,) = yaml.safe_load(found[below + "statefulset.patch.yaml"])
+    files = {path: text for path, text in rendered().items() if path.startswith(below)}
+    assert list(files) == [below + "kustomization.yaml", below + "statefulset.patch.yaml"]
+    (operation,) = yaml.safe_load(files[below + "statefulset.patch.yaml"])
     assert operation["path"].endswith("/resources/requests/storage")
     assert operation["value"] == size
 
@@ -109,8 +116,8 @@ def test_without_environments_the_base_is_deployed():
 
 def test_supports_tree_in_a_repository_subfolder():
     file = specfile.read("", source="sturdis.yaml")
-    found = tree.tree(file, Source("ssh://git.local/app.git", "deploy/eu"))
-    application = yaml.safe_load(found["apps/infrastructure/redis.yaml"])
+    files = tree.tree(file, Source("ssh://git.local/app.git", "deploy/eu"))
+    application = yaml.safe_load(files["apps/infrastructure/redis.yaml"])
     path = "deploy/eu/apps/infrastructure/redis/overlays/prod"
     assert application["spec"]["source"]["path"] == path
 
@@ -130,17 +137,17 @@ def test_the_pod_is_confined_and_has_no_token():
     assert pod["automountServiceAccountToken"] is False
     user = pod["securityContext"]
     assert (user["runAsUser"], user["runAsGroup"], user["fsGroup"]) == (999, 999, 999)
-    for one in pod["containers"]:
-        assert one["securityContext"]["readOnlyRootFilesystem"] is True
-        assert one["securityContext"]["capabilities"] == {"drop": ["ALL"]}
-        assert "runAsUser" not in one["securityContext"]
+    for container_spec in pod["containers"]:
+        assert container_spec["securityContext"]["readOnlyRootFilesystem"] is True
+        assert container_spec["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+        assert "runAsUser" not in container_spec["securityContext"]
 
 
 def test_startup_probe_matches_the_annotated_budget():
     spec = specfile.parse("{memory: {limit: 8Gi}, storage: {size: 20Gi}}", source="sturdis.yaml")
     workload = objects.deployment(spec)["statefulset.yaml"]
-    told = workload["metadata"]["annotations"]["sturdis/startup-budget"]
-    assert told == "max(60 s, 8 x maxmemory 5153960755 B / 50000000 B/s) = 825 s"
+    budget = workload["metadata"]["annotations"]["sturdis/startup-budget"]
+    assert budget == "max(60 s, 8 x maxmemory 5153960755 B / 50000000 B/s) = 825 s"
     probe = container(spec, "redis")["startupProbe"]
     assert probe["failureThreshold"] * probe["periodSeconds"] == 825
 
@@ -154,7 +161,7 @@ def test_grace_period_exceeds_shutdown_time():
 def test_manifests_reference_a_secret_key_per_user_and_no_password():
     spec = Spec(access=Access(password_secret="redis-auth"))  # the Secret's name
     redis, exporter = container(spec, "redis"), container(spec, "redis-exporter")
-    keys = {one["name"]: one["valueFrom"]["secretKeyRef"] for one in redis["env"]}
+    keys = {variable["name"]: variable["valueFrom"]["secretKeyRef"] for variable in redis["env"]}
     assert keys["REDISCLI_AUTH"] == {"name": "redis-auth", "key": "password"}
     assert set(keys) == {
         "REDISCLI_AUTH", "PREVIOUS_PASSWORD", "EXPORTER_PASSWORD", "STURDIS_PASSWORD",
@@ -169,12 +176,12 @@ def test_the_exporter_counts_the_queues_that_are_watched():
         spec = specfile.parse(text, source="sturdis.yaml")
         exporter = container(spec, "redis-exporter")
         assert "volumeMounts" in exporter
-        named = {one["name"]: one.get("value", "") for one in exporter["env"]}
-        paths = named["REDIS_EXPORTER_SCRIPT"].split(",")
+        env = {variable["name"]: variable.get("value", "") for variable in exporter["env"]}
+        paths = env["REDIS_EXPORTER_SCRIPT"].split(",")
         files = objects.deployment(spec)["configmap.yaml"]["data"]
-        found = [path.removeprefix("/etc/redis/") for path in paths]
-        assert {name for name in files if name.endswith(".lua")} == set(found)
-        return found
+        script_names = [path.removeprefix("/etc/redis/") for path in paths]
+        assert {name for name in files if name.endswith(".lua")} == set(script_names)
+        return script_names
 
     assert scripts("") == ["every-queue.lua"]
     assert scripts("monitoring: {queues: [mails]}") == ["every-queue.lua", "queues.lua"]
@@ -183,8 +190,10 @@ def test_the_exporter_counts_the_queues_that_are_watched():
 def test_scanner_exemptions_are_dropped_when_the_spec_fixes_them():
     def left_out(text: str) -> set[str]:
         spec = specfile.parse(text, source="sturdis.yaml")
-        told = objects.deployment(spec)["statefulset.yaml"]["metadata"]["annotations"]
-        return {value.split("=")[0] for key, value in told.items() if key.startswith("checkov")}
+        annotations = objects.deployment(spec)["statefulset.yaml"]["metadata"]["annotations"]
+        return {
+            value.split("=")[0] for key, value in annotations.items() if key.startswith("checkov")
+        }
 
     digest = "@sha256:" + "0" * 64
     images = f"engine: {{image: redis{digest}}}\nmonitoring: {{exporter: {{image: e{digest}}}}}\n"
@@ -216,14 +225,14 @@ def test_exporter_leaks_no_password_or_value():
     (exporter,) = (
         item for item in pod_of(Spec())["containers"] if item["name"] == "redis-exporter"
     )
-    said = {item["name"]: item.get("value") for item in exporter["env"]}
-    assert said["REDIS_EXPORTER_DISABLE_SCRAPE_ENDPOINT"] == "true"
-    assert said["REDIS_EXPORTER_DISABLE_EXPORTING_KEY_VALUES"] == "true"
+    env = {item["name"]: item.get("value") for item in exporter["env"]}
+    assert env["REDIS_EXPORTER_DISABLE_SCRAPE_ENDPOINT"] == "true"
+    assert env["REDIS_EXPORTER_DISABLE_EXPORTING_KEY_VALUES"] == "true"
 
 
 def test_shared_namespace_is_unchanged():
-    found = objects.deployment(specfile.parse("namespace: default", source="sturdis.yaml"))
-    assert "namespace.yaml" not in found
+    manifests = objects.deployment(specfile.parse("namespace: default", source="sturdis.yaml"))
+    assert "namespace.yaml" not in manifests
     with pytest.raises(SpecError, match="1 problem"):
         specfile.parse("namespace: kube-system", source="sturdis.yaml")
 
@@ -262,10 +271,10 @@ def test_any_valid_spec_parses_as_both_yaml_versions(file):
     for path, text in tree.tree(file, SOURCE).items():
         assert read_alike(text), path
     for deployment in (file.base, *file.environments.values()):
-        found = objects.deployment(deployment.spec)
-        text = yamltext.stream(found.values())
+        manifests = objects.deployment(deployment.spec)
+        text = yamltext.stream(manifests.values())
         assert list(yaml.load_all(text, yaml.CSafeLoader)) == json.loads(
-            json.dumps(list(found.values()))
+            json.dumps(list(manifests.values()))
         )
 
 
@@ -289,11 +298,11 @@ def test_objects_have_known_kinds_and_the_namespace(file):
 
 
 def test_checksums_cover_all_unshared_files():
-    found = rendered()
+    files = rendered()
     shared = "apps/infrastructure/storage/longhorn-replicated.yaml"
-    sums = tree.read_sums(tree.sums_text(found))
-    assert sums == {path: tree.file_digest(text) for path, text in found.items() if path != shared}
-    assert shared in found
+    sums = tree.read_sums(tree.sums_text(files))
+    assert sums == {path: tree.file_digest(text) for path, text in files.items() if path != shared}
+    assert shared in files
 
 
 @pytest.mark.parametrize(

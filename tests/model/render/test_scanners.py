@@ -66,13 +66,13 @@ def test_kube_score_finds_nothing_critical(overlays):
 def test_scan_passes_and_every_exemption_has_a_reason(overlays):
     folder = overlays["defaults-base"].parent
     scan = [matrix.CHECKOV, "-d", folder, "--framework", "kubernetes", "--skip-download"]
-    done = subprocess.run([*scan, "-o", "json"], capture_output=True, text=True, check=False)
-    told = json.loads(done.stdout)
-    assert told["results"]["failed_checks"] == []
-    assert told["summary"]["parsing_errors"] == 0
-    assert told["summary"]["passed"] > 50 * len(overlays)
-    skipped = told["results"]["skipped_checks"]
-    by_object = Counter((one["file_path"], one["resource"]) for one in skipped)
+    result = subprocess.run([*scan, "-o", "json"], capture_output=True, text=True, check=False)
+    report = json.loads(result.stdout)
+    assert report["results"]["failed_checks"] == []
+    assert report["summary"]["parsing_errors"] == 0
+    assert report["summary"]["passed"] > 50 * len(overlays)
+    skipped = report["results"]["skipped_checks"]
+    by_object = Counter((check["file_path"], check["resource"]) for check in skipped)
     assert {file for file, _object in by_object} == {f"/{name}.yaml" for name in overlays}
     assert max(by_object.values()) <= MOST_LEFT_OUT
-    assert all(len(one["check_result"]["suppress_comment"]) > 20 for one in skipped)
+    assert all(len(check["check_result"]["suppress_comment"]) > 20 for check in skipped)

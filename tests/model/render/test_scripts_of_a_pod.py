@@ -60,13 +60,13 @@ def shell(shell_name, tmp_path):
 
 
 def shellcheck(*scripts: Path) -> None:
-    found = subprocess.run(
+    result = subprocess.run(
         [tiers.program("shellcheck"), "--norc", *scripts],
         capture_output=True,
         text=True,
         check=False,
     )
-    assert found.returncode == 0, found.stdout
+    assert result.returncode == 0, result.stdout
 
 
 @pytest.mark.slow
@@ -140,9 +140,9 @@ def test_an_image_that_cannot_serve_is_refused(scripts, code, shell, tmp_path):
     data = tmp_path / "data"
     write(data, start_corpus.folder())
     programs(shell, **scripts)
-    answer = run(shell, data)
-    assert answer.stderr.startswith(f"error[{code}]: ")
-    assert answer.returncode == ServerError.exit_status
+    result = run(shell, data)
+    assert result.stderr.startswith(f"error[{code}]: ")
+    assert result.returncode == ServerError.exit_status
     assert contents(data) == start_corpus.folder()
 
 
@@ -155,18 +155,18 @@ def test_silent_checker_causes_no_truncation(shell, tmp_path):
     folder = Path(shell.path.split(":")[0])
     (folder / "valkey-check-aof").unlink()
     program(folder / "valkey-check-aof", "exit 1")
-    answer = run(shell, data)
+    result = run(shell, data)
     # all of it is then judged by the script itself
-    assert "mended: cut " in answer.stdout
+    assert "mended: cut " in result.stdout
     assert contents(data)[start_corpus.INCREMENT] == start_corpus.WHOLE
 
 
 @every_shell
 @pytest.mark.tier("embedded")
 def test_rejects_missing_volume(shell, tmp_path):
-    answer = run(shell, tmp_path / "data")
-    assert answer.stderr.startswith("error[data.not_writable]: ")
-    assert answer.returncode == DataError.exit_status
+    result = run(shell, tmp_path / "data")
+    assert result.stderr.startswith("error[data.not_writable]: ")
+    assert result.returncode == DataError.exit_status
 
 
 @every_shell
@@ -176,9 +176,9 @@ def test_tail_is_not_truncated_unless_saved(shell, tmp_path):
     left = start_corpus.folder(start_corpus.WHOLE + bytes(4096))
     write(data, left)
     limited = ("/bin/sh", "-c", 'ulimit -f 1; exec "$@"', "sh")  # 512 bytes
-    answer = run(Shell((*limited, *shell.command), shell.path), data)
-    assert "error[data.not_writable]: " in answer.stderr
-    assert answer.returncode == DataError.exit_status
+    result = run(Shell((*limited, *shell.command), shell.path), data)
+    assert "error[data.not_writable]: " in result.stderr
+    assert result.returncode == DataError.exit_status
     assert contents(data).items() >= left.items()
     assert "mended: cut 4096 bytes" in run(shell, data).stdout
     kept = {f"{start_corpus.CUT}.{len(start_corpus.WHOLE)}": bytes(4096)}

@@ -18,15 +18,15 @@ SENTINEL = Spec(topology="sentinel")
 
 def containers(spec: Spec):
     template = objects.deployment(spec)["statefulset.yaml"]["spec"]["template"]
-    return {one["name"]: one for one in template["spec"]["containers"]}
+    return {container["name"]: container for container in template["spec"]["containers"]}
 
 
 def test_three_pods_have_server_sentinel_and_stable_address():
-    found = objects.deployment(SENTINEL)
-    assert found["statefulset.yaml"]["spec"]["replicas"] == 3
+    manifests = objects.deployment(SENTINEL)
+    assert manifests["statefulset.yaml"]["spec"]["replicas"] == 3
     assert {"redis", "sentinel"} < set(containers(SENTINEL))
     for number in range(3):
-        service = found[f"service-{number}.yaml"]["spec"]
+        service = manifests[f"service-{number}.yaml"]["spec"]
         assert service["type"] == "ClusterIP"
         assert "clusterIP" not in service
         assert service["selector"]["statefulset.kubernetes.io/pod-name"] == f"redis-{number}"
@@ -35,8 +35,8 @@ def test_three_pods_have_server_sentinel_and_stable_address():
 @pytest.mark.parametrize("seconds", [0, 10, 24, 600])
 def test_timeouts_exceed_the_longest_script_and_proxy_times_out_first(seconds):
     spec = Spec(topology="sentinel", failover=Failover(seconds))
-    found = objects.deployment(spec)
-    files = found["configmap.yaml"]["data"] | found["proxy-configmap.yaml"]["data"]
+    manifests = objects.deployment(spec)
+    files = manifests["configmap.yaml"]["data"] | manifests["proxy-configmap.yaml"]["data"]
 
     def number(file, before):
         return int(re.search(rf"{before}(\d+)", files[file])[1])
@@ -57,9 +57,9 @@ def test_deployments_share_no_master_name_or_secret():
         name = f"{spec.namespace}.{spec.name}"
         assert known_master(conf, name) == KnownMaster(0, 6379)
         (password,) = (
-            one["valueFrom"]["secretKeyRef"]["name"]
-            for one in containers(spec)["sentinel"]["env"]
-            if one["name"] == "REDISCLI_AUTH"
+            variable["valueFrom"]["secretKeyRef"]["name"]
+            for variable in containers(spec)["sentinel"]["env"]
+            if variable["name"] == "REDISCLI_AUTH"
         )
         names |= {name, f"{spec.namespace}/{password}"}
     assert len(names) == 6
@@ -77,6 +77,6 @@ def test_deployments_share_no_master_name_or_secret():
     ],
 )
 def test_rejects_options_unsupported_with_sentinels(spec, key):
-    with pytest.raises(SpecError, match=key) as refused:
+    with pytest.raises(SpecError, match=key) as exc_info:
         objects.deployment(spec)
-    assert refused.value.code == "spec.topology"
+    assert exc_info.value.code == "spec.topology"

@@ -56,14 +56,14 @@ def code_of_core(server: str, data: Path) -> str:
 def carried_out(case: Case, shell: Shell, data: Path) -> None:
     """Run the script on a folder, and once more where it changed something."""
     write(data, case.files)
-    answer = run(shell, data)
+    result = run(shell, data)
     expected = case.files if case.after is None else case.after
-    assert (code(answer), contents(data)) == (case.code, expected)
-    assert ("mended: " in answer.stdout) == (expected != case.files)
+    assert (code(result), contents(data)) == (case.code, expected)
+    assert ("mended: " in result.stdout) == (expected != case.files)
     if expected != case.files:
-        again = run(shell, data)
-        assert (code(again), contents(data)) == ("", expected)
-        assert "mended" not in again.stdout
+        second_result = run(shell, data)
+        assert (code(second_result), contents(data)) == ("", expected)
+        assert "mended" not in second_result.stdout
 
 
 @pytest.mark.slow
@@ -114,18 +114,18 @@ def test_script_matches_python_on_base_compatibility(head, server, shell, data):
 def test_an_unknown_type_in_the_base_is_not_called_damage(name, shell, data):
     base = start_corpus.WITH_TEXT[:-9] + b"\x28\x03new\x01\xff" + bytes(8)
     write(data, start_corpus.with_base(base, name))
-    answer = run(shell, data)
-    assert code(answer) == "data.newer_server"
-    assert "written by a newer server" in answer.stderr
+    result = run(shell, data)
+    assert code(result) == "data.newer_server"
+    assert "written by a newer server" in result.stderr
 
 
 @one_server
 @every_shell
 def test_newer_snapshot_warns_without_blocking_the_start(shell, data):
     write(data, start_corpus.folder() | {"dump.rdb": start_corpus.OF_2038})
-    answer = run(shell, data)
-    assert code(answer) == ""
-    assert "dump.rdb is newer" in answer.stdout
+    result = run(shell, data)
+    assert code(result) == ""
+    assert "dump.rdb is newer" in result.stdout
 
 
 @pytest.mark.slow
@@ -143,9 +143,9 @@ def test_base_full_of_uuids_does_not_slow_the_start(shell, data):
 def test_single_server_rejects_a_sentinel_members_volume(shell, data):
     files = start_corpus.folder() | {"sentinel/sentinel.conf": b"port 26379\n"}
     write(data, files)
-    answer = run(shell, data)
-    assert code(answer) == "data.foreign"
-    assert "topology: sentinel" in answer.stderr
+    result = run(shell, data)
+    assert code(result) == "data.foreign"
+    assert "topology: sentinel" in result.stderr
     assert contents(data) == files
 
 

@@ -31,21 +31,21 @@ Judge = Callable[[bytes], Scan]
 
 
 @pytest.fixture(scope="module")
-def judge(shell_name, tmp_path_factory):
+def awk_scan(shell_name, tmp_path_factory):
     folder = tmp_path_factory.mktemp("image")
     shell = shells.shell(shell_name, str(binaries.find_embedded()), folder)
 
-    def judged(text: bytes) -> Scan:
-        answer = subprocess.run(
+    def run_scan(text: bytes) -> Scan:
+        result = subprocess.run(
             [*shell.command, "-c", SCRIPT, "sh", str(len(text))],
             input=text, capture_output=True, check=True, env={"PATH": shell.path},
         )  # fmt: skip
-        assert not answer.stderr
-        kind, safe, odd, torn = answer.stdout.decode().split()
+        assert not result.stderr
+        kind, safe, odd, torn = result.stdout.decode().split()
         assert int(torn) == torn_bytes([text]) or kind in ("nuls", "corrupt")
         return Scan(len(text), int(safe), Tail[kind.upper()], int(odd))
 
-    return judged
+    return run_scan
 
 
 @pytest.mark.slow
@@ -60,23 +60,25 @@ def judge(shell_name, tmp_path_factory):
 @example(units=[MULTI, command(b"a\nMULTI"), EXEC], cut=0, behind=b"", swapped=None)
 @example(units=[command(b"SET", b"k\r\n*1\r\n*2\r\n$1\r\n")], cut=4, behind=b"", swapped=None)
 @example(units=[command(b"SET", b"k\r\n*12345678901\r\n$1\r\n")], cut=4, behind=b"", swapped=None)
-def test_script_matches_python_on_file_tails(units, cut, behind, swapped, judge):
+def test_script_matches_python_on_file_tails(units, cut, behind, swapped, awk_scan):
     text = b"".join(units)
     text = text[: max(0, len(text) - cut)] + behind
     if swapped:
-        at, new = swapped
-        text = text[: -at - 1] + new + text[len(text) - at :]
+        offset, new = swapped
+        text = text[: -offset - 1] + new + text[len(text) - offset :]
     if text:
-        assert judge(text) == scan([text])
+        assert awk_scan(text) == scan([text])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_script_matches_python_on_any_changed_or_lost_byte(seed, judge):
-    whole = MULTI + SET + command(b"HSET", b"h", bytes(range(64)), b"") + EXEC + b"#TS:17\r\n" + SET
-    chance = random.Random(seed)  # noqa: S311  nothing secret
+def test_script_matches_python_on_any_changed_or_lost_byte(seed, awk_scan):
+    intact = (
+        MULTI + SET + command(b"HSET", b"h", bytes(range(64)), b"") + EXEC + b"#TS:17\r\n" + SET
+    )
+    rng = random.Random(seed)  # noqa: S311  nothing secret
     for _ in range(60):
-        at = chance.randrange(len(whole))
-        new = chance.choice((b"", b"\0", b"\r", b"\n", b"0", b"9", b"*", b"$", b"#", b"\xff"))
-        text = whole[:at] + new + whole[at + 1 : chance.choice((None, -1, -9))]
-        assert judge(text) == scan([text]), text
+        offset = rng.randrange(len(intact))
+        new = rng.choice((b"", b"\0", b"\r", b"\n", b"0", b"9", b"*", b"$", b"#", b"\xff"))
+        text = intact[:offset] + new + intact[offset + 1 : rng.choice((None, -1, -9))]
+        assert awk_scan(text) == scan([text]), text

@@ -63,49 +63,49 @@ def dash(server, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def guarded(dash, tmp_path_factory):
+def auth_server(dash, tmp_path_factory):
     """Give a server with passwords."""
     folder = tmp_path_factory.mktemp("pod")
-    with started.started(dash, folder, WITH_PASSWORDS, PASSWORDS) as one:
-        yield one
+    with started.started(dash, folder, WITH_PASSWORDS, PASSWORDS) as instance:
+        yield instance
 
 
 def as_user(name: str, one: Started) -> Link:
     (user,) = (user for user in redis_conf.USERS if user.name == name)
-    named = None if name == "default" else name
-    return Link(one.address(named, PASSWORDS[user.variable]))
+    username = None if name == "default" else name
+    return Link(one.address(username, PASSWORDS[user.variable]))
 
 
 @pytest.fixture(scope="module")
 def bullmq(server, tmp_path_factory):
     """Give what BullMQ wrote on a server."""
-    with torn.written(server, tmp_path_factory.mktemp("bullmq")) as (some, _home):
-        yield some
+    with torn.written(server, tmp_path_factory.mktemp("bullmq")) as (sample, _home):
+        yield sample
 
 
 @pytest.mark.slow
 @every_image
 def test_server_is_the_containers_main_process(shell, tmp_path):
-    with started.started(shell, tmp_path, Spec()) as one:
-        with Link(one.address()) as link:
-            assert link.call("SET", "k", "v") == b"OK"
-            info = link.call("INFO", "server")
+    with started.started(shell, tmp_path, Spec()) as instance:
+        with Link(instance.address()) as conn:
+            assert conn.call("SET", "k", "v") == b"OK"
+            info = conn.call("INFO", "server")
         assert isinstance(info, bytes)
-        assert f"process_id:{one.process.pid}\r\n".encode() in info
-    assert one.process.returncode == 0, "SIGTERM reached the server itself"
-    with started.started(shell, tmp_path, Spec()) as one, Link(one.address()) as link:
-        assert link.call("GET", "k") == b"v"
+        assert f"process_id:{instance.process.pid}\r\n".encode() in info
+    assert instance.process.returncode == 0, "SIGTERM reached the server itself"
+    with started.started(shell, tmp_path, Spec()) as instance, Link(instance.address()) as conn:
+        assert conn.call("GET", "k") == b"v"
 
 
 @pytest.mark.slow
 @pytest.mark.in_turns
 @every_image
 def test_script_truncates_bullmq_data_where_python_does(bullmq, shell, tmp_path):
-    chance = random.Random(SEED)  # noqa: S311  nothing secret
+    rng = random.Random(SEED)  # noqa: S311  nothing secret
     for number in range(CUTS):
         data = tmp_path / str(number) / "data"
         shutil.copytree(bullmq.folder, data / "appendonlydir")
-        left = bullmq.increment[: chance.randrange(len(bullmq.increment))] + bytes(number % 2 * 300)
+        left = bullmq.increment[: rng.randrange(len(bullmq.increment))] + bytes(number % 2 * 300)
         (data / "appendonlydir" / bullmq.name).write_bytes(left)
         run(shell, data)
         end = scan([left]).safe_end
@@ -119,66 +119,66 @@ def test_script_truncates_bullmq_data_where_python_does(bullmq, shell, tmp_path)
 @every_server
 @pytest.mark.tier("dash")
 @pytest.mark.parametrize("language", [PYTHON, NODE])
-def test_bullmq_works_as_the_application_user(language, guarded, tmp_path):
-    address = guarded.address(password=PASSWORDS["REDISCLI_AUTH"])
+def test_bullmq_works_as_the_application_user(language, auth_server, tmp_path):
+    address = auth_server.address(password=PASSWORDS["REDISCLI_AUTH"])
     with loads.load(address, tmp_path, language, rate=200.0) as load:
         loads.wait_for_events(tmp_path, Done, 20)
         load.stop_adding()
         load.wait_until_added(PATIENCE)
         loads.drain(address)
         load.end()
-    told = loads.account(address, tmp_path)
-    assert told.fates == {Fate.PROCESSED: told.asked}
+    accounting = loads.account(address, tmp_path)
+    assert accounting.outcome_counts == {Fate.PROCESSED: accounting.asked}
 
 
 @every_server
 @pytest.mark.tier("dash")
-def test_application_user_cannot_reconfigure_the_server(guarded):
-    with as_user("default", guarded) as link:
+def test_application_user_cannot_reconfigure_the_server(auth_server):
+    with as_user("default", auth_server) as conn:
         for line in FORBIDDEN:
-            reply = link.call(*line.split())
+            reply = conn.call(*line.split())
             assert isinstance(reply, ErrorReply), line
-            assert reply.forbidden, (line, reply)
-        assert link.call("DEBUG", "SLEEP", "0") != b"OK"  # switched off, or not allowed
-        assert "unknown command" in str(link.call("MODULE", "LIST"))
+            assert reply.is_forbidden, (line, reply)
+        assert conn.call("DEBUG", "SLEEP", "0") != b"OK"  # switched off, or not allowed
+        assert "unknown command" in str(conn.call("MODULE", "LIST"))
         for line in ALLOWED:
-            assert not isinstance(link.call(*line.split()), ErrorReply), line
+            assert not isinstance(conn.call(*line.split()), ErrorReply), line
 
 
 @every_server
 @pytest.mark.tier("dash")
-def test_sturdis_user_has_all_permissions(guarded):
-    with as_user("sturdis", guarded) as link:
-        assert link.call("CONFIG", "SET", "maxclients", 5000) == b"OK"
-        assert link.call("ACL", "WHOAMI") == b"sturdis"
-        assert link.call("SELECT", 3) == b"OK"
-        assert not link.call("KEYS", "nothing")
-        assert b"-debug" in str(link.call("ACL", "GETUSER", "default")).encode()
-        assert link.call("FLUSHDB") == b"OK"
+def test_sturdis_user_has_all_permissions(auth_server):
+    with as_user("sturdis", auth_server) as conn:
+        assert conn.call("CONFIG", "SET", "maxclients", 5000) == b"OK"
+        assert conn.call("ACL", "WHOAMI") == b"sturdis"
+        assert conn.call("SELECT", 3) == b"OK"
+        assert not conn.call("KEYS", "nothing")
+        assert b"-debug" in str(conn.call("ACL", "GETUSER", "default")).encode()
+        assert conn.call("FLUSHDB") == b"OK"
 
 
 @every_server
 @pytest.mark.tier("dash")
-def test_the_exporter_reads_no_value_and_writes_nothing(guarded):
-    with as_user("default", guarded) as link:
-        link.call("SET", "bull:q:id", "1")
-        link.call("RPUSH", "bull:q:wait", "1")
-    with as_user("exporter", guarded) as link:
+def test_the_exporter_reads_no_value_and_writes_nothing(auth_server):
+    with as_user("default", auth_server) as conn:
+        conn.call("SET", "bull:q:id", "1")
+        conn.call("RPUSH", "bull:q:wait", "1")
+    with as_user("exporter", auth_server) as conn:
         for line in ("GET bull:q:id", "SET a b", "LRANGE bull:q:wait 0 1", "CONFIG SET port 1"):
-            reply = link.call(*line.split())
+            reply = conn.call(*line.split())
             assert isinstance(reply, ErrorReply), line
-            assert reply.forbidden, line
-        assert link.call("LLEN", "bull:q:wait") == 1
+            assert reply.is_forbidden, line
+        assert conn.call("LLEN", "bull:q:wait") == 1
 
 
 @pytest.mark.slow
 @every_server
 @pytest.mark.tier("dash")
 @pytest.mark.tier("exporter")
-def test_the_real_exporter_scrapes_as_its_user(guarded, tmp_path):
-    with as_user("sturdis", guarded) as link:
-        link.call("RPUSH", "bull:seen:wait", "1", "2")
-        link.call("ACL", "LOG", "RESET")
+def test_the_real_exporter_scrapes_as_its_user(auth_server, tmp_path):
+    with as_user("sturdis", auth_server) as conn:
+        conn.call("RPUSH", "bull:seen:wait", "1", "2")
+        conn.call("ACL", "LOG", "RESET")
     environ = {
         "REDIS_USER": "exporter",
         "REDIS_PASSWORD": PASSWORDS["EXPORTER_PASSWORD"],
@@ -186,7 +186,7 @@ def test_the_real_exporter_scrapes_as_its_user(guarded, tmp_path):
     }
     spec = Spec(monitoring=Monitoring(queues=("seen",)))
     (tmp_path / "queues.lua").write_text(queue_script(spec))
-    with exporter(f"redis://127.0.0.1:{guarded.port}", **environ) as url:
+    with exporter(f"redis://127.0.0.1:{auth_server.port}", **environ) as url:
         scraped = scrape(url)
     assert scraped.value("redis_up") == 1
     assert scraped.value("redis_exporter_last_scrape_error", err="") == 0
@@ -194,11 +194,11 @@ def test_the_real_exporter_scrapes_as_its_user(guarded, tmp_path):
         (*key, value) for key, value in scraped.values.items() if key[0] == "redis_script_values"
     )
     assert waiting == 2
-    with as_user("sturdis", guarded) as link:
-        refusals = link.call("ACL", "LOG")
+    with as_user("sturdis", auth_server) as conn:
+        refusals = conn.call("ACL", "LOG")
     assert isinstance(refusals, tuple)
     # Any `verify` on this machine may have tried its own password here.
-    assert not [one for one in refusals if isinstance(one, tuple) and b"exporter" in one]
+    assert not [entry for entry in refusals if isinstance(entry, tuple) and b"exporter" in entry]
 
 
 @pytest.mark.slow
@@ -219,12 +219,12 @@ def test_a_new_exporter_is_refused_no_command(shell, tmp_path):
         )
 
 
-def inside(one: Started, script: str, *words: str) -> list[str]:
+def inside(one: Started, script: str, *args: str) -> list[str]:
     """Run a script as in the server's container."""
-    command = ["sh", "-c", script, "sh", f"{one.port}", *words]
+    command = ["sh", "-c", script, "sh", f"{one.port}", *args]
     environ = {**os.environ, **PASSWORDS}
-    ran = subprocess.run(command, env=environ, capture_output=True, text=True, check=True)
-    return ran.stdout.splitlines()
+    result = subprocess.run(command, env=environ, capture_output=True, text=True, check=True)
+    return result.stdout.splitlines()
 
 
 def digest(password: str) -> str:
@@ -235,17 +235,17 @@ def digest(password: str) -> str:
 @every_server
 @pytest.mark.tier("dash")
 @pytest.mark.tier("redis-server")  # its client
-def test_new_password_is_added_without_a_restart(guarded):
+def test_new_password_is_added_without_a_restart(auth_server):
     users = [user.name for user in redis_conf.USERS]
-    known = inside(guarded, logins.SHOW, *users)
-    assert known == [f"{one.name} {digest(PASSWORDS[one.variable])}" for one in redis_conf.USERS]
-    with as_user("default", guarded) as connected:
+    known = inside(auth_server, logins.SHOW, *users)
+    assert known == [f"{user.name} {digest(PASSWORDS[user.variable])}" for user in redis_conf.USERS]
+    with as_user("default", auth_server) as connected:
         pairs = ("default", digest("new"), "sturdis", digest("ours"))
-        assert inside(guarded, logins.LEARN, *pairs) == ["OK", "OK"]
+        assert inside(auth_server, logins.LEARN, *pairs) == ["OK", "OK"]
         assert connected.call("PING") == b"PONG", "who is connected stays so"
-    with as_user("default", guarded), Link(guarded.address(password="new")) as link:
-        assert link.call("ACL", "WHOAMI") == b"default"
-    assert f"default {digest('new')}" in inside(guarded, logins.SHOW, *users)
+    with as_user("default", auth_server), Link(auth_server.address(password="new")) as conn:
+        assert conn.call("ACL", "WHOAMI") == b"default"
+    assert f"default {digest('new')}" in inside(auth_server, logins.SHOW, *users)
 
 
 @pytest.mark.slow
@@ -253,35 +253,35 @@ def test_new_password_is_added_without_a_restart(guarded):
 @pytest.mark.tier("dash")
 def test_a_password_that_is_being_replaced_survives_a_restart(dash, tmp_path):
     environ = {**PASSWORDS, "PREVIOUS_PASSWORD": "the $(old) one"}
-    with started.started(dash, tmp_path, WITH_PASSWORDS, environ) as one:
+    with started.started(dash, tmp_path, WITH_PASSWORDS, environ) as instance:
         for password in ("the $(old) one", PASSWORDS["REDISCLI_AUTH"]):
-            with Link(one.address(password=password)) as link:
-                assert link.call("ACL", "WHOAMI") == b"default"
+            with Link(instance.address(password=password)) as conn:
+                assert conn.call("ACL", "WHOAMI") == b"default"
 
 
 @every_server
 @pytest.mark.tier("dash")
-def test_password_is_required(guarded):
-    for address in (guarded.address(), guarded.address(password="wrong")):
+def test_password_is_required(auth_server):
+    for address in (auth_server.address(), auth_server.address(password="wrong")):
         with pytest.raises(AccessError):
             Link(address).call("PING")
 
 
 @every_server
 @pytest.mark.tier("dash")
-def test_passwords_are_not_readable_by_others(guarded):
-    users = guarded.folder / "run/users.acl"
+def test_passwords_are_not_readable_by_others(auth_server):
+    users = auth_server.folder / "run/users.acl"
     assert stat.S_IMODE(users.stat().st_mode) == 0o600
-    process = Path(f"/proc/{guarded.process.pid}")
-    shown = users.read_bytes()
+    process = Path(f"/proc/{auth_server.process.pid}")
+    visible_bytes = users.read_bytes()
     if process.exists():  # Linux
-        shown += (process / "environ").read_bytes() + (process / "cmdline").read_bytes()
+        visible_bytes += (process / "environ").read_bytes() + (process / "cmdline").read_bytes()
         assert b"PATH=" in (process / "environ").read_bytes()
     for password in PASSWORDS.values():
         if len(password) > 1:
-            assert password.encode() not in shown
-    assert b"AUTH" not in shown
-    assert b"PASSWORD" not in shown
+            assert password.encode() not in visible_bytes
+    assert b"AUTH" not in visible_bytes
+    assert b"PASSWORD" not in visible_bytes
     others = {path.name: path.read_bytes() for path in users.parent.iterdir() if path != users}
     assert others == {"users.acl.known": b""}
 
@@ -293,7 +293,7 @@ def test_an_empty_password_is_refused(variable, value, shell, tmp_path):
     environ = {name: text for name, text in PASSWORDS.items() if name != variable}
     if value is not None:
         environ[variable] = value
-    answer = shell.run(started.write_script(tmp_path, WITH_PASSWORDS, 0), environ=environ)
-    assert answer.returncode == AccessError.exit_status
-    assert answer.stderr.startswith("error[access.no_password]: ")
-    assert not any(text in answer.stderr for text in PASSWORDS.values() if len(text) > 1)
+    result = shell.run(started.write_script(tmp_path, WITH_PASSWORDS, 0), environ=environ)
+    assert result.returncode == AccessError.exit_status
+    assert result.stderr.startswith("error[access.no_password]: ")
+    assert not any(text in result.stderr for text in PASSWORDS.values() if len(text) > 1)

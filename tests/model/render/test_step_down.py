@@ -52,11 +52,11 @@ def test_only_a_master_hands_over_and_loses_no_write(tmp_path):
         try:
             wait_until(lambda: any(isinstance(reply, int) for reply in replies), "a write")
             with starved(successor.containers["sentinel.sh"]):
-                done = master.run(hand_over.STOP)
+                result = master.run(hand_over.STOP)
         finally:
             stopped.set()
             writer.join()
-        assert done.returncode == 0, done.stderr
+        assert result.returncode == 0, result.stderr
         assert settled(pods) is successor
         acknowledged = max(reply for reply in replies if isinstance(reply, int))
         assert int(successor.call("GET", "writes")) >= acknowledged

@@ -26,54 +26,58 @@ def rendered(keys="secret: bucket", more=""):
 
 
 def test_archiver_and_task_get_service_account_and_only_the_ca_certificate():
-    found = rendered(OF_A_ROLE)
-    task = task_pod.pod("task", found["archive.yaml"], found["statefulset.yaml"], {})
-    for pod in (found["archive.yaml"]["spec"]["template"]["spec"], task["spec"]):
+    manifests = rendered(OF_A_ROLE)
+    task = task_pod.pod("task", manifests["archive.yaml"], manifests["statefulset.yaml"], {})
+    for pod in (manifests["archive.yaml"]["spec"]["template"]["spec"], task["spec"]):
         (container,) = pod["containers"]
-        environ = {one["name"]: one.get("value") for one in container["env"]}
+        environ = {entry["name"]: entry.get("value") for entry in container["env"]}
         assert (pod["serviceAccountName"], pod["securityContext"]["fsGroup"]) == ("backup", 65532)
         assert (environ["AWS_REGION"], environ["AWS_ENDPOINT_URL"]) == (
             "eu-west-1",
             "https://s3.corp",
         )
-        (volume,) = (one for one in pod["volumes"] if "secret" in one)
+        (volume,) = (entry for entry in pod["volumes"] if "secret" in entry)
         (item,) = volume["secret"]["items"]
-        (mount,) = (one for one in container["volumeMounts"] if one["name"] == volume["name"])
+        (mount,) = (entry for entry in container["volumeMounts"] if entry["name"] == volume["name"])
         assert environ["AWS_CA_BUNDLE"] == f"{mount['mountPath']}/{item['path']}"
 
 
 def test_only_archiver_and_task_get_the_key_and_old_images_reject_it():
-    found = rendered(f"keySecret: sealed, recipients: [{SAFE}]")
-    task = task_pod.pod("task", found["archive.yaml"], found["statefulset.yaml"], {})
-    archiver = found["archive.yaml"]["spec"]["template"]["spec"]
+    manifests = rendered(f"keySecret: sealed, recipients: [{SAFE}]")
+    task = task_pod.pod("task", manifests["archive.yaml"], manifests["statefulset.yaml"], {})
+    archiver = manifests["archive.yaml"]["spec"]["template"]["spec"]
     for pod in (archiver, task["spec"]):
         (container,) = pod["containers"]
-        (volume,) = (one for one in pod["volumes"] if "secret" in one)
-        (mount,) = (one for one in container["volumeMounts"] if one["name"] == volume["name"])
+        (volume,) = (entry for entry in pod["volumes"] if "secret" in entry)
+        (mount,) = (entry for entry in container["volumeMounts"] if entry["name"] == volume["name"])
         path = f"{mount['mountPath']}/{volume['secret']['items'][0]['path']}"
         assert {"name": "STURDIS_KEY_FILE", "value": path} in container["env"]
         assert {"name": "STURDIS_RECIPIENTS", "value": SAFE} in container["env"]
     assert f"--key-file {path} --recipient {SAFE}" in " ".join(archiver["containers"][0]["args"])
-    assert task_pod.archived_by(found["archive.yaml"]).store == STORE
-    assert [name for name, one in found.items() if "sealed" in str(one)] == ["archive.yaml"]
-    with pytest.raises(SpecError) as caught:
+    assert task_pod.archived_by(manifests["archive.yaml"]).store == STORE
+    assert [name for name, manifest in manifests.items() if "sealed" in str(manifest)] == [
+        "archive.yaml"
+    ]
+    with pytest.raises(SpecError) as exc_info:
         rendered(f"recipients: [{SAFE}]")
-    assert "requires keySecret" in caught.value.why
+    assert "requires keySecret" in exc_info.value.why
 
 
 def test_task_is_a_server_client_and_not_an_archive_endpoint():
-    found = rendered(more="access: {networkPolicy: true}")
-    task = task_pod.pod("task", found["archive.yaml"], None, {})
+    manifests = rendered(more="access: {networkPolicy: true}")
+    task = task_pod.pod("task", manifests["archive.yaml"], None, {})
     labels = task["metadata"]["labels"].items()
-    admitted = found["networkpolicy.yaml"]["spec"]["ingress"][0]["from"][0]["podSelector"]
+    admitted = manifests["networkpolicy.yaml"]["spec"]["ingress"][0]["from"][0]["podSelector"]
     assert admitted["matchLabels"].items() <= labels
-    assert not found["archive-service.yaml"]["spec"]["selector"].items() <= labels
+    assert not manifests["archive-service.yaml"]["spec"]["selector"].items() <= labels
     assert "initContainers" not in task["spec"]
 
 
 def test_group_is_reached_by_sentinels_and_keeps_the_archive_owner():
     closed = "access: {passwordSecret: logins}"
-    single, group = (rendered(more=more)["archive.yaml"] for more in (closed, "topology: sentinel"))
+    single, group = (
+        rendered(more=extra_yaml)["archive.yaml"] for extra_yaml in (closed, "topology: sentinel")
+    )
     assert task_pod.archived_by(group) == task_pod.Archived(STORE, TARGET)
     arguments = group["spec"]["template"]["spec"]["containers"][0]["args"]
     assert arguments[-2] == task_pod.archived_by(single).target
@@ -108,12 +112,12 @@ def test_advice_from_the_pod_works_locally(printed, shown):
 
 def in_the_pod(line):
     """Return the command line that the pod gets for one that is typed with --context."""
-    ctx, words = click.Context(main.group), [*line.split(), "--context", "prod", "-n", "jobs"]
+    ctx, args = click.Context(main.group), [*line.split(), "--context", "prod", "-n", "jobs"]
     while isinstance(group := ctx.command, click.Group):
-        name = words.pop(0)
+        name = args.pop(0)
         command = group.get_command(ctx, name)
         ctx = click.Context(command, ctx, name)
-    command.parse_args(ctx, words)
+    command.parse_args(ctx, args)
     return " ".join([*typed_words(ctx), *implied_words(ctx, task_pod.Archived(STORE, "URL"))])
 
 

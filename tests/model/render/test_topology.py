@@ -22,26 +22,26 @@ def warnings(folder, before: str, after: str, *, helm: bool = False) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("helm", [False, True])
 def test_scale_down_requires_a_handover(tmp_path, helm):
-    one = CLOSED + BASE_ALONE
-    told = warnings(tmp_path, f"{one}topology: sentinel\n", one, helm=helm)
-    assert "A sync alone" in told
-    assert "\n  sturdis apply --prepare\n" in told
-    assert "no longer require a password" not in told
+    single_spec = CLOSED + BASE_ALONE
+    output = warnings(tmp_path, f"{single_spec}topology: sentinel\n", single_spec, helm=helm)
+    assert "A sync alone" in output
+    assert "\n  sturdis apply --prepare\n" in output
+    assert "no longer require a password" not in output
 
 
 def test_only_the_environment_that_changes_is_named(tmp_path):
     spec = CLOSED + "environments: {stage: {}, prod: {topology: %s}}\n"
-    told = warnings(tmp_path, spec % "sentinel", spec % "single")
-    assert "--prepare --env prod" in told
-    assert "stage" not in told
+    output = warnings(tmp_path, spec % "sentinel", spec % "single")
+    assert "--prepare --env prod" in output
+    assert "stage" not in output
 
 
 def test_reports_password_added_or_removed_with_sentinels(tmp_path):
-    three = f"{BASE_ALONE}topology: sentinel\n"
-    assert "do not push" in warnings(tmp_path, BASE_ALONE, three)
-    assert "passwordSecret: redis-passwords" in warnings(tmp_path, three, BASE_ALONE)
+    sentinel_spec = f"{BASE_ALONE}topology: sentinel\n"
+    assert "do not push" in warnings(tmp_path, BASE_ALONE, sentinel_spec)
+    assert "passwordSecret: redis-passwords" in warnings(tmp_path, sentinel_spec, BASE_ALONE)
 
 
 def test_other_changes_give_no_topology_note(tmp_path):
-    three = f"{CLOSED}{BASE_ALONE}topology: sentinel\n"
-    assert not warnings(tmp_path, three, f"{three}memory: {{limit: 2Gi}}\n")
+    sentinel_spec = f"{CLOSED}{BASE_ALONE}topology: sentinel\n"
+    assert not warnings(tmp_path, sentinel_spec, f"{sentinel_spec}memory: {{limit: 2Gi}}\n")

@@ -26,21 +26,21 @@ def spec(tmp_path: Path) -> Path:
 
 
 def test_shows_environment_with_the_origin_of_each_value(spec):
-    shown = sturdis("spec", "show", "--spec", str(spec), "--env", "prod").stdout
-    assert '  limit: "256Mi"  # from environments.prod, line 6\n' in shown
-    again = spec.with_name("again.yaml")
-    again.write_text(shown)
+    output = sturdis("spec", "show", "--spec", str(spec), "--env", "prod").stdout
+    assert '  limit: "256Mi"  # from environments.prod, line 6\n' in output
+    copy_path = spec.with_name("again.yaml")
+    copy_path.write_text(output)
     as_json = sturdis("spec", "show", "--spec", str(spec), "--env", "prod", "--json").stdout
-    assert sturdis("spec", "show", "--spec", str(again), "--json").stdout == as_json
+    assert sturdis("spec", "show", "--spec", str(copy_path), "--json").stdout == as_json
     assert json.loads(as_json)["memory"]["limit"] == "256Mi"
 
 
 @pytest.mark.slow
 def test_json_is_itself_a_spec(spec):
     as_json = sturdis("spec", "show", "--spec", str(spec), "--json").stdout
-    again = spec.with_name("again.yaml")
-    again.write_text(as_json)
-    assert sturdis("spec", "show", "--spec", str(again), "--json").stdout == as_json
+    copy_path = spec.with_name("again.yaml")
+    copy_path.write_text(as_json)
+    assert sturdis("spec", "show", "--spec", str(copy_path), "--json").stdout == as_json
     schema = json.loads(sturdis("spec", "schema").stdout)
     assert jsonschema_rs.validator_for(schema).is_valid(json.loads(as_json))
     assert json.loads(sturdis("spec", "schema", "--json").stdout) == schema
@@ -49,11 +49,11 @@ def test_json_is_itself_a_spec(spec):
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", [("spec", "show"), ("up", "--ephemeral"), ("verify",)])
 def test_rejects_unknown_environment_before_running(verb, spec):
-    answer = sturdis(*verb, "--spec", str(spec), "--env", "prdo")
-    assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert "if you meant prod, pass --env prod" in answer.stderr
-    of_the_defaults = sturdis(*verb, "--env", "pord", cwd=spec.parent)
-    assert "if you meant prod, pass --env prod" in of_the_defaults.stderr
+    result = sturdis(*verb, "--spec", str(spec), "--env", "prdo")
+    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert "if you meant prod, pass --env prod" in result.stderr
+    default_result = sturdis(*verb, "--env", "pord", cwd=spec.parent)
+    assert "if you meant prod, pass --env prod" in default_result.stderr
 
 
 @pytest.mark.slow
@@ -61,9 +61,9 @@ def test_rejects_unknown_environment_before_running(verb, spec):
 def test_up_runs_an_environment(spec):
     chosen = ("--spec", str(spec), "--env", "prod", "--server", "embedded")
     run = (sys.executable, "-m", "sturdis", "cli", "config", "get", "maxmemory")
-    answer = sturdis("up", "--ephemeral", *chosen, "--", *run)
-    assert answer.returncode == 0, answer.stderr
-    assert answer.stdout.split() == ["maxmemory", str((256 << 20) * 60 // 100)]
+    result = sturdis("up", "--ephemeral", *chosen, "--", *run)
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.split() == ["maxmemory", str((256 << 20) * 60 // 100)]
 
 
 @pytest.mark.parametrize(
@@ -77,16 +77,16 @@ def test_up_runs_an_environment(spec):
 def test_reports_unreadable_file(content, told, tmp_path):
     path = tmp_path / "x.yaml"
     path.write_bytes(content)
-    answer = sturdis("spec", "show", "--spec", str(path))
-    assert (answer.returncode, error_code(answer)) == (2, "spec.unreadable")
-    assert f"  Reason: {told}\n" in answer.stderr
+    result = sturdis("spec", "show", "--spec", str(path))
+    assert (result.returncode, error_code(result)) == (2, "spec.unreadable")
+    assert f"  Reason: {told}\n" in result.stderr
 
 
 def test_ignores_byte_order_mark(tmp_path):
     path = tmp_path / "x.yaml"
     path.write_bytes(b"\xef\xbb\xbfname: mine\r\nmemory: {limit: 256Mi}\r\n")
-    shown = json.loads(sturdis("spec", "show", "--spec", str(path), "--json").stdout)
-    assert (shown["name"], shown["memory"]["limit"]) == ("mine", "256Mi")
+    values = json.loads(sturdis("spec", "show", "--spec", str(path), "--json").stdout)
+    assert (values["name"], values["memory"]["limit"]) == ("mine", "256Mi")
 
 
 def shown(**environ: str):
@@ -105,8 +105,8 @@ def test_variable_selects_the_spec(tmp_path):
 
 
 def test_reports_missing_spec_named_by_the_variable():
-    refused = shown(STURDIS_SPEC="/missing/sturdis.yaml")
-    assert json.loads(refused.stdout)["error"]["code"] == "spec.unreadable"
+    result = shown(STURDIS_SPEC="/missing/sturdis.yaml")
+    assert json.loads(result.stdout)["error"]["code"] == "spec.unreadable"
 
 
 def test_the_default_spec_may_end_in_yml():
@@ -122,9 +122,9 @@ def test_the_default_spec_may_end_in_yml():
 def test_conflicting_default_specs_require_a_choice():
     Path("sturdis.yaml").write_text("name: long\n")
     Path("sturdis.yml").write_text("name: short\n")
-    refused = sturdis("spec", "show")
-    assert (refused.returncode, error_code(refused)) == (2, "spec.invalid")
-    assert "both sturdis.yaml and sturdis.yml" in refused.stderr
+    result = sturdis("spec", "show")
+    assert (result.returncode, error_code(result)) == (2, "spec.invalid")
+    assert "both sturdis.yaml and sturdis.yml" in result.stderr
     assert json.loads(shown(STURDIS_SPEC="sturdis.yml").stdout)["name"] == "short"
 
 

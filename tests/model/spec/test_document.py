@@ -59,9 +59,9 @@ def test_a_newer_version_is_refused_as_newer(head, read):
 
 @pytest.mark.parametrize("version", ["0", "-1", "1.5", "true", "yaml", "", "[1]"])
 def test_rejects_invalid_version_with_line_number(version, read):
-    with pytest.raises((SpecError, DrillError)) as refused:
+    with pytest.raises((SpecError, DrillError)) as exc_info:
         read(f"# mine\nformat: {version}\n")
-    assert refused.value.why.startswith("line 2: format: ")
+    assert exc_info.value.why.startswith("line 2: format: ")
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-8"])
@@ -77,15 +77,15 @@ def test_a_byte_order_mark_names_the_encoding(encoding, read):
     ],
 )
 def test_reports_paste_artifacts_with_line_number(head, why, read):
-    with pytest.raises((SpecError, DrillError)) as refused:
+    with pytest.raises((SpecError, DrillError)) as exc_info:
         read(head)
-    assert refused.value.why.startswith(why)
+    assert exc_info.value.why.startswith(why)
 
 
 def test_a_quoted_number_gets_a_hint():
-    with pytest.raises(SpecError) as refused:
+    with pytest.raises(SpecError) as exc_info:
         specfile.parse("monitoring: {exporter: {port: '9121'}}", source="x.yaml")
-    assert refused.value.why.endswith("remove the quotes")
+    assert exc_info.value.why.endswith("remove the quotes")
 
 
 def test_editors_accept_the_version_and_durations():
@@ -112,9 +112,9 @@ def test_the_spec_takes_durations(keep, passed_on):
     ],
 )
 def test_rejects_invalid_spec_duration_with_its_cause(written, why):
-    with pytest.raises(SpecError) as refused:
+    with pytest.raises(SpecError) as exc_info:
         specfile.parse(f"archive: {{{written}}}", source="x.yaml")
-    assert why in refused.value.why
+    assert why in exc_info.value.why
 
 
 def test_drill_durations_equal_numbers_in_the_fields_unit():
@@ -136,7 +136,7 @@ def test_drill_durations_equal_numbers_in_the_fields_unit():
     ],
 )
 def test_rejects_invalid_drill_duration_with_line_number(fault, why):
-    with pytest.raises(DrillError) as refused:
+    with pytest.raises(DrillError) as exc_info:
         scenario.read(f"{DRILL}fault: {{kind: {fault}}}\n", source="x.yaml")
-    assert refused.value.why.startswith("line 5: ")
-    assert why in refused.value.why
+    assert exc_info.value.why.startswith("line 5: ")
+    assert why in exc_info.value.why

@@ -22,7 +22,7 @@ def read(text: str) -> SpecFile:
 
 def sizes(text: str) -> dict[str, str | int]:
     file = read(text)
-    by_name = {name: one.spec.storage.size for name, one in file.environments.items()}
+    by_name = {name: deployment.spec.storage.size for name, deployment in file.environments.items()}
     return {"base": file.base.spec.storage.size} | by_name
 
 
@@ -65,7 +65,7 @@ environments:
     memory: {limit: 4Gi}
     monitoring: {queues: [c], thresholds: {connections: 500}}
 """)
-    base, prod = file.base.spec, file.deployment("prod").spec
+    base, prod = file.base.spec, file.get_deployment("prod").spec
     assert (prod.memory.limit, prod.memory.maxmemory) == ("4Gi", "1Gi")
     assert (prod.monitoring.queues, prod.monitoring.exporter.port) == (("c",), 9122)
     assert prod.monitoring.thresholds.connections == 500
@@ -75,8 +75,8 @@ environments:
 
 def test_null_keep_in_an_environment_disables_pruning():
     file = read("archive: {keep: 7d}\nenvironments: {prod: {archive: {keep: null}}, stage: {}}")
-    assert file.deployment("prod").spec.archive.keep is None
-    assert file.deployment("stage").spec.archive.keep == "7d"
+    assert file.get_deployment("prod").spec.archive.keep is None
+    assert file.get_deployment("stage").spec.archive.keep == "7d"
 
 
 def test_null_resets_a_base_value():
@@ -86,7 +86,7 @@ access: {passwordSecret: redis-password}
 environments:
   prod: {persistence: {fsync: null}, access: {passwordSecret: null}}
 """)
-    prod = file.deployment("prod").spec
+    prod = file.get_deployment("prod").spec
     assert (prod.persistence.fsync, prod.access.password_secret) == ("everysec", None)
     assert file.base.spec.access.password_secret == "redis-password"
 
@@ -188,11 +188,11 @@ def test_base_error_is_reported_once():
 
 
 def test_unknown_environment_lists_the_known_ones():
-    with pytest.raises(UsageError) as refusal:
-        read("").deployment("pord")
-    assert refusal.value.what == "x.yaml does not define the environment 'pord'"
-    assert refusal.value.why == "it defines stage, prod"
-    assert refusal.value.do == "if you meant prod, pass --env prod"
+    with pytest.raises(UsageError) as exc_info:
+        read("").get_deployment("pord")
+    assert exc_info.value.what == "x.yaml does not define the environment 'pord'"
+    assert exc_info.value.why == "it defines stage, prod"
+    assert exc_info.value.do == "if you meant prod, pass --env prod"
     with pytest.raises(UsageError, match="does not define the environment"):
         specfile.parse("environments: {}", source="x.yaml", environment="prod")
 
@@ -271,15 +271,15 @@ FILES = st.builds(
 def test_output_round_trips(values):
     try:
         file = read(msgspec.json.encode(values).decode())
-    except SpecError as refusal:
-        assert "too small" in refusal.why  # noqa: PT017  the rest of what is generated holds
+    except SpecError as error:
+        assert "too small" in error.why  # noqa: PT017  the rest of what is generated holds
         return
-    shown = specfile.read(show.annotated(file), source="shown")
-    assert shown.base.spec == file.base.spec
-    assert {name: one.spec for name, one in shown.environments.items()} == {
-        name: one.spec for name, one in file.environments.items()
+    reparsed = specfile.read(show.annotated(file), source="shown")
+    assert reparsed.base.spec == file.base.spec
+    assert {name: deployment.spec for name, deployment in reparsed.environments.items()} == {
+        name: deployment.spec for name, deployment in file.environments.items()
     }
-    for name, one in file.environments.items():
+    for name, deployment in file.environments.items():
         alone = specfile.read(show.annotated(file, name), source="shown")
-        assert alone.base.spec == one.spec
+        assert alone.base.spec == deployment.spec
         assert not alone.environments

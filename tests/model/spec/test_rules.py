@@ -167,9 +167,9 @@ def test_reports_broken_rule_with_line_and_reason(text, told):
 
 
 def test_rejects_password_in_an_address_without_printing_it():
-    told = problems("gitops: {repoURL: 'https://me:hunter2@example.org/x.git'}")
-    assert "would be readable in Git" in told
-    assert "hunter2" not in told
+    message = problems("gitops: {repoURL: 'https://me:hunter2@example.org/x.git'}")
+    assert "would be readable in Git" in message
+    assert "hunter2" not in message
     assert "hunter2" not in problems("gitops: {repoURL: 'https://me:hunter2 @example.org/x.git'}")
     assert file.parse("gitops: {repoURL: 'git@example.org:x.git'}", source="x.yaml")
     assert file.parse("gitops: {repoURL: 'ssh://git@example.org:22/x'}", source="x.yaml")
@@ -177,8 +177,8 @@ def test_rejects_password_in_an_address_without_printing_it():
 
 @pytest.mark.parametrize("written", ["Hunter2!", "[Hunter2!]", "12341234"])
 def test_rejects_password_as_secret_name_without_printing_it(written):
-    told = problems(f"access: {{passwordSecret: {written}}}")
-    assert told == (
+    message = problems(f"access: {{passwordSecret: {written}}}")
+    assert message == (
         "line 1: access.passwordSecret: not a valid Secret name; expected lowercase letters, "
         "digits, hyphens and dots, as in Kubernetes names"
     )
@@ -220,8 +220,8 @@ def test_valid_spec_has_enough_resources(limit, maxmemory, size):
 @given(st.integers(1 << 24, 1 << 45))
 def test_suggested_size_is_sufficient(maxmemory):
     small = Spec(memory=Memory(limit=maxmemory * 2, maxmemory=maxmemory), storage=Storage(size=1))
-    (told,) = rules.broken(small)
-    named = units.parse_bytes(told.what.rsplit(maxsplit=1)[1])
-    mended = Spec(memory=small.memory, storage=Storage(size=named))
-    assert not list(rules.broken(mended))
-    assert named < maxmemory * 3 + (1 << 30)
+    (problem,) = rules.broken(small)
+    suggested_size = units.parse_bytes(problem.what.rsplit(maxsplit=1)[1])
+    fixed_spec = Spec(memory=small.memory, storage=Storage(size=suggested_size))
+    assert not list(rules.broken(fixed_spec))
+    assert suggested_size < maxmemory * 3 + (1 << 30)

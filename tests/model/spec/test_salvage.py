@@ -49,8 +49,8 @@ def test_watch_applies_the_valid_lines_and_sends_the_mistake(wrong, home):
     (home / "sturdis.yaml").write_text(f"expect:\n  - mails:workers=none\n{wrong}\n")
     with start_server(home / "data") as server:
         server.call_all([*waiting("mails", 3), *waiting("reports", 3)])
-        words = ("watch", f"redis://{LOOPBACK}:{server.port}", "--once", "--json")
-        printed = "".join(sturdis(*words).stdout for _round in range(2))
+        args = ("watch", f"redis://{LOOPBACK}:{server.port}", "--once", "--json")
+        printed = "".join(sturdis(*args).stdout for _round in range(2))
     notices = [notice for line in printed.splitlines() for notice in json.loads(line)["notices"]]
     sent = {(notice["id"], notice["queue"]) for notice in notices}
     assert {("watch.spec", None), ("workers.none", "reports")} <= sent

@@ -37,8 +37,8 @@ def test_every_key_of_the_schema_is_described():
 
 def test_schema_has_valid_defaults():
     schema = specschema.schema()
-    whole = schema["$defs"]["Sturdis"]["properties"]
-    defaults = {key: value["default"] for key, value in whole.items() if key != "format"}
+    properties = schema["$defs"]["Sturdis"]["properties"]
+    defaults = {key: value["default"] for key, value in properties.items() if key != "format"}
     assert jsonschema_rs.validator_for(schema).is_valid(defaults)
     file = specfile.read("", source="x.yaml")
     assert defaults == msgspec.to_builtins(file.base.spec) | {"environments": file.overlays}
@@ -77,8 +77,8 @@ def trees(kind: type[msgspec.Struct]) -> st.SearchStrategy[dict[str, Any]]:
 
 def overlaid(kind: type[msgspec.Struct]) -> st.SearchStrategy[dict[str, Any]]:
     names = st.sampled_from(["prod", "stage", "A", "a_b", "a" * 64, ""])
-    some = st.one_of(trees(kind), VALUES)
-    return st.one_of(VALUES, st.dictionaries(names, some, max_size=2))
+    overlays = st.one_of(trees(kind), VALUES)
+    return st.one_of(VALUES, st.dictionaries(names, overlays, max_size=2))
 
 
 SPECS = st.builds(
@@ -131,6 +131,6 @@ def test_schema_and_reader_agree_on_every_value():
 
 def test_every_pattern_is_explained():
     written = msgspec.json.encode(specschema.schema()).decode()
-    found = re.findall(r'"pattern":("(?:[^"\\]|\\.)*")', written)
-    patterns = {msgspec.json.decode(one, type=str) for one in found}
+    matches = re.findall(r'"pattern":("(?:[^"\\]|\\.)*")', written)
+    patterns = {msgspec.json.decode(literal, type=str) for literal in matches}
     assert patterns == {*specschema.EXPECTED, units.QUANTITY}

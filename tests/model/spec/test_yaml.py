@@ -137,15 +137,15 @@ def test_oversized_text_is_not_parsed():
 
 
 def test_errors_shorten_long_values():
-    told = problems(f"name: {'A' * 60_000}\n")
-    assert told.startswith('line 1: name: "AAAA')
-    assert len(told) < 300
+    message = problems(f"name: {'A' * 60_000}\n")
+    assert message.startswith('line 1: name: "AAAA')
+    assert len(message) < 300
 
 
 @pytest.mark.slow
 def test_reports_only_the_first_of_many_errors():
-    told = problems("".join(f"key{n}: 1\n" for n in range(6000))).splitlines()
-    assert len(told) == 20
+    messages = problems("".join(f"key{n}: 1\n" for n in range(6000))).splitlines()
+    assert len(messages) == 20
 
 
 YAML_TEXT = st.text(

@@ -62,7 +62,7 @@ def run(
             return Refused(f"BullMQ cannot parse the server's replies: {error}")
         except (RedisError, OSError, _WorkerError) as error:
             reply = error_line(error)
-            if isinstance(error, NoPermissionError) or ErrorReply(reply).withheld:
+            if isinstance(error, NoPermissionError) or ErrorReply(reply).is_command_unavailable:
                 return Unseen(f"this user is not allowed to run BullMQ's commands: {reply}")
             return Refused(reply)
 
@@ -72,16 +72,16 @@ class _WorkerError(Exception):
 
 
 async def _run(address: Address, prefix: str, seconds: float) -> JobRun:
-    sent = str(uuid4())
+    payload = str(uuid4())
     queue = Queue(QUEUE, {"connection": _client(address), "prefix": prefix})
     try:
-        started = time.perf_counter()
-        adding = queue.add("probe", {"sent": sent}, {"jobId": JOB_ID})
+        started_at = time.perf_counter()
+        adding = queue.add("probe", {"sent": payload}, {"jobId": JOB_ID})
         await asyncio.wait_for(adding, seconds)
-        returned = await _process(address, prefix, seconds)
-        taken = (time.perf_counter() - started) * 1000
+        result = await _process(address, prefix, seconds)
+        elapsed_ms = (time.perf_counter() - started_at) * 1000
         state = await asyncio.wait_for(queue.getJobState(JOB_ID), seconds)
-        return JobRun(f"{prefix}:{QUEUE}", JOB_ID, state, sent, returned, taken)
+        return JobRun(f"{prefix}:{QUEUE}", JOB_ID, state, payload, result, elapsed_ms)
     finally:
         async with asyncio.timeout(REPLY_SECONDS):
             try:

@@ -28,18 +28,18 @@ def find(
     snapshots: list[QueueSnapshot] = []
     if names:
         for queue in dict.fromkeys(names):
-            with keyspace.selected(link := masters.link_of(queue), queue.db):
+            with keyspace.selected(link := masters.get_connection(queue), queue.db):
                 snapshots.append(existing(link, queue))
         return snapshots, WHOLE
-    searched = search.search_names(
-        masters, sample=search.SAMPLE, own_db_only=masters.entry.is_of_db, progress=progress,
+    search_result = search.search_names(
+        masters, sample=search.SAMPLE, own_db_only=masters.entry.has_explicit_db, progress=progress,
         any_bytes=True,
     )  # fmt: skip
-    for db, possible in searched.databases.items():
-        for _name, link, local_names in masters.with_queues(possible.names):
+    for db, candidates in search_result.databases.items():
+        for _name, link, local_names in masters.iter_queue_owners(candidates.names):
             with keyspace.selected(link, db):
-                snapshots += _read_queues(link, local_names, possible.guessed)
-    return snapshots, search.updated(searched.coverage, masters)
+                snapshots += _read_queues(link, local_names, candidates.guessed)
+    return snapshots, search.updated(search_result.coverage, masters)
 
 
 def find_again(
@@ -49,19 +49,19 @@ def find_again(
 
     The queues in `known`, from an earlier search, are read directly instead of sampling keys.
     """
-    searched = search.search_names(
-        masters, own_db_only=masters.entry.is_of_db, any_bytes=True,
+    search_result = search.search_names(
+        masters, own_db_only=masters.entry.has_explicit_db, any_bytes=True,
         least_step=search.MOST_KEYS_A_STEP,
     )  # fmt: skip
     snapshots: list[QueueSnapshot] = []
-    for db, possible in searched.databases.items():
-        names = dict.fromkeys((*(queue for queue in known if queue.db == db), *possible.names))
-        for _name, link, local_names in masters.with_queues(
+    for db, candidates in search_result.databases.items():
+        names = dict.fromkeys((*(queue for queue in known if queue.db == db), *candidates.names))
+        for _name, link, local_names in masters.iter_queue_owners(
             queue for queue in names if queue not in skipped
         ):
             with keyspace.selected(link, db):
-                snapshots += _read_queues(link, local_names, possible.guessed.difference(known))
-    return snapshots, search.updated(searched.coverage, masters)
+                snapshots += _read_queues(link, local_names, candidates.guessed.difference(known))
+    return snapshots, search.updated(search_result.coverage, masters)
 
 
 def _read_queues(
@@ -71,12 +71,12 @@ def _read_queues(
     try:
         return queues.look(link, names)
     except RefusedError as error:
-        if not ErrorReply(str(error)).forbidden:
+        if not ErrorReply(str(error)).is_forbidden:
             raise
     snapshots = queues.look(link, [name for name in names if name not in guessed])
-    asked = [name for name in names if name in guessed]
-    replies = link.call_all([("EXISTS", name.key("id")) for name in asked])
-    pairs = zip(asked, replies, strict=True)
+    guessed_names = [name for name in names if name in guessed]
+    replies = link.call_all([("EXISTS", name.key("id")) for name in guessed_names])
+    pairs = zip(guessed_names, replies, strict=True)
     return snapshots + queues.look(link, [name for name, reply in pairs if isinstance(reply, int)])
 
 

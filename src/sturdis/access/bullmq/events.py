@@ -43,7 +43,7 @@ class Extent(Struct, frozen=True):
     is_untrimmed: bool = False
     """Whether the stream is known never to have been trimmed."""
 
-    def break_after(self, missing: str) -> Break:
+    def classify_gap(self, missing: str) -> Break:
         """Return why the stream lacks an event that it once had."""
         if self.last and order(self.first or self.last) < order(missing):
             return "rollback"
@@ -65,13 +65,13 @@ def newest(link: Connection, queues: Sequence[Queue], number: int) -> Iterator[l
 
 def take(events: Iterable[Event], number: int) -> list[Event]:
     """Return the first events: `number` of them, or as few as two if they are large."""
-    taken, size = [], 0
+    batch, size = [], 0
     for event in islice(events, number):
-        taken.append(event)
+        batch.append(event)
         size += _size(event)
-        if size > TAKEN_BYTES and len(taken) > 1:
+        if size > TAKEN_BYTES and len(batch) > 1:
             break
-    return taken
+    return batch
 
 
 def _size(event: Event) -> int:
@@ -90,7 +90,7 @@ def extent(link: Connection, queue: Queue) -> Extent:
     ends = [("XRANGE", key, "-", "+", "COUNT", 1), ("XREVRANGE", key, "+", "-", "COUNT", 1)]
     oldest, newest = (take(events, 1) for events in _read_ranges(link, ends))
     reply = None
-    size = sum(math.inf if event.is_cut else _size(event) for event in (*oldest, *newest))
+    size = sum(math.inf if event.is_truncated else _size(event) for event in (*oldest, *newest))
     if size <= MIN_BYTES or size <= budget.room(link).batch:  # XINFO returns both events
         (reply,) = budget.send(link, [("XINFO", "STREAM", key)], size, reads=True)
     if not isinstance(reply, tuple):  # the key is missing, or XINFO is refused
@@ -136,11 +136,11 @@ def read_range(
 def _read_ranges(link: Connection, commands: Sequence[Command]) -> list[Iterator[Event]]:
     """Read the first page of each range at once, and the later ones when they are needed."""
     replies = budget.call_all(link, commands, is_divisible=True)
-    return [_continued(link, *asked) for asked in zip(commands, replies, strict=True)]
+    return [_continued(link, *pair) for pair in zip(commands, replies, strict=True)]
 
 
 def _continued(link: Connection, command: Command, reply: Reply) -> Iterator[Event]:
-    verb, key, _first, *rest = command
+    command_name, key, _first, *rest = command
     while True:
         if reply is budget.NO_ROOM:
             entries, has_more = ranges.first_page(link, command)
@@ -151,7 +151,7 @@ def _continued(link: Connection, command: Command, reply: Reply) -> Iterator[Eve
         yield from events
         if not has_more:
             return
-        following = just_after if verb == "XRANGE" else just_before
-        command = (verb, key, following(events[-1].id), *rest)
+        next_id = just_after if command_name == "XRANGE" else just_before
+        command = (command_name, key, next_id(events[-1].id), *rest)
         if reply is not budget.NO_ROOM:
             (reply,) = budget.call_all(link, [command], is_divisible=True)

@@ -69,8 +69,8 @@ class ExportFile(AbstractContextManager["ExportFile"]):
     ) -> None:
         self.path, self.name, self._advice = path, name or secrets.token_hex(6), advice
         self._lines = 0
-        with self._reported(), ExitStack() as on_failure:
-            self._require_free()
+        with self._translate_errors(), ExitStack() as on_failure:
+            self._require_unused_path()
             self._partial = path.with_name(f"{path.name[:48]}.{secrets.token_hex(6)}.partial")
             self._file = LineFile(self._partial)
             on_failure.push(self)
@@ -80,12 +80,12 @@ class ExportFile(AbstractContextManager["ExportFile"]):
 
     def write(self, lines: Iterable[QueuePart]) -> None:
         """Append lines."""
-        with self._reported():
+        with self._translate_errors():
             self._lines += self._file.append(map(encode, lines))
 
     def finish(self, gaps: Sequence[str] = ()) -> int:
         """Write the last line, give the file its name durably, and return its size."""
-        with self._reported():
+        with self._translate_errors():
             self._file.append([encode(End(file=self.name, lines=self._lines, gaps=gaps))])
             os.fsync(self._file.fileno())
             size = self._file.tell()
@@ -93,7 +93,7 @@ class ExportFile(AbstractContextManager["ExportFile"]):
             try:
                 os.link(self._partial, self.path)  # unlike a rename, it never replaces a file
             except OSError:  # it exists by now, or this file system has no hard links
-                self._require_free()
+                self._require_unused_path()
                 self._partial.rename(self.path)
             sync_folder(self.path.absolute().parent)
             return size
@@ -103,11 +103,11 @@ class ExportFile(AbstractContextManager["ExportFile"]):
             self._file.close()
         self._partial.unlink(missing_ok=True)
 
-    def _require_free(self) -> None:
+    def _require_unused_path(self) -> None:
         if os.path.lexists(self.path):
             raise FileExistsError(
                 errno.EEXIST, "the file already exists, and exports never overwrite files"
             )
 
-    def _reported(self) -> AbstractContextManager[None]:
+    def _translate_errors(self) -> AbstractContextManager[None]:
         return reported(self.path, "nothing was exported", self._advice)

@@ -64,12 +64,12 @@ def _judge(
     """
     commands: list[Command] = []
     for job, child in pairs:
-        key, awaited = child or queue.key(job), _awaited(queue, job)
+        key, dependencies_key = child or queue.key(job), _awaited(queue, job)
         commands += [
             ("HMGET", key, "timestamp", "finishedOn", "parentKey"),
             ("HEXISTS", key, "failedReason"),
             ("HEXISTS", key, "returnvalue"),
-            ("SISMEMBER", awaited, child) if child else ("SCARD", awaited),
+            ("SISMEMBER", dependencies_key, child) if child else ("SCARD", dependencies_key),
             ("ZSCORE", queue.key("waiting-children"), job),
         ]
     # Not `ask`: this user may be unable to read a child's queue.
@@ -107,13 +107,13 @@ def _restored_as_failed(
 def _failed_scores(job: bytes) -> Iterator[Command]:
     """Yield a ZSCORE for each way to split a job key, as prefixes and IDs may contain colons."""
     parts = job.split(b":")
-    for at in range(2, len(parts)):
-        yield "ZSCORE", b":".join((*parts[:at], b"failed")), b":".join(parts[at:])
+    for index in range(2, len(parts)):
+        yield "ZSCORE", b":".join((*parts[:index], b"failed")), b":".join(parts[index:])
 
 
 def _facts(fields: Sequence[Reply], has_result: Reply, parent: bytes) -> ChildFacts:
-    added, finished, its_parent = fields
-    return ChildFacts(bool(added), bool(finished), has_result == 1, its_parent != parent)
+    added, finished, parent_key = fields
+    return ChildFacts(bool(added), bool(finished), has_result == 1, parent_key != parent)
 
 
 def _awaited(queue: Queue, parent: bytes) -> bytes:
@@ -128,4 +128,4 @@ def count_stuck_parents(link: Connection, queue: Queue, most: int = 200) -> int:
     """
     (oldest,) = ask(link, [("ZRANGE", queue.key("waiting-children"), 0, most - 1)])
     stuck = dead_ends(link, queue, strings(oldest), first_page_only=True)
-    return len({dead_end.parent for dead_end in stuck})
+    return len({stuck_parent.parent for stuck_parent in stuck})

@@ -66,8 +66,8 @@ class Follower(AbstractContextManager["Follower"]):
         """The id of the last event read from each stream; empty if the stream had none."""
         self._unverified: set[Queue] = set()
         self.emptied: set[Queue] = set()
-        """Streams that were fully trimmed. Their later events are only detected after `verify`."""
-        self._published: dict[Queue, str | None] = {}
+        """Streams that were fully trimmed. Their later events are only detected after `schedule_gap_check`."""
+        self._bull_queues: dict[Queue, str | None] = {}
         """The Bull queues, each with the address of its Pub/Sub connection, or None."""
         self.refused: dict[Queue, str] = {}
         """The error for each Bull queue whose subscription was denied. Other queues are unaffected.
@@ -85,26 +85,26 @@ class Follower(AbstractContextManager["Follower"]):
     @property
     def queues(self) -> set[Queue]:
         """All followed queues, of BullMQ and of Bull."""
-        return {*self.cursors, *self._published}
+        return {*self.cursors, *self._bull_queues}
 
     def follow(self, queue: Queue, cursor: str = "") -> None:
         """Follow a BullMQ queue after the event `cursor`, or from its first event."""
-        self._published.pop(queue, None)
+        self._bull_queues.pop(queue, None)
         self.cursors[queue] = cursor
         self._unverified.add(queue)
 
     def subscribe(self, queue: Queue) -> None:
         """Subscribe to a Bull queue, starting with the next read."""
         self.cursors.pop(queue, None)
-        self._published.setdefault(queue, None)
+        self._bull_queues.setdefault(queue, None)
 
     def forget(self, queue: Queue) -> None:
         """Stop following a queue."""
         self.cursors.pop(queue, None)
-        self._published.pop(queue, None)
+        self._bull_queues.pop(queue, None)
         self.emptied.discard(queue)
 
-    def verify(self, names: Collection[Queue] | None = None) -> None:
+    def schedule_gap_check(self, names: Collection[Queue] | None = None) -> None:
         """Have the next read look for gaps in these streams, or in all, even without new events.
 
         Otherwise a stream that was deleted is noticed only with its next event.
@@ -127,7 +127,7 @@ class Follower(AbstractContextManager["Follower"]):
         """Return the new events and gaps of each queue that has any, without waiting."""
         batches, self.unread = [], {}
         self._by_slot |= masters.is_cluster
-        for link, db, cursors in masters.by_location(self.cursors):
+        for link, db, cursors in masters.group_by_location(self.cursors):
             with keyspace.selected(link, db):
                 batches += self._read_streams(link, [*cursors])
         self._renew_subscriptions(masters)
@@ -137,7 +137,7 @@ class Follower(AbstractContextManager["Follower"]):
         self._unverified = {*self.unread}
         return [*batches, *published]
 
-    def groups(self, names: Iterable[Queue]) -> list[list[Queue]]:
+    def group_by_slot(self, names: Iterable[Queue]) -> list[list[Queue]]:
         """Split a database's queues into groups that can each be read with a single XREAD."""
         by_slot: dict[int, list[Queue]] = defaultdict(list)
         for queue in names:
@@ -145,18 +145,20 @@ class Follower(AbstractContextManager["Follower"]):
         return [*by_slot.values()]
 
     def _read_streams(self, link: Link, names: list[Queue]) -> list[Batch]:
-        wanted = names
+        queues_to_read = names
         if budget.room(link).fits_any_item:
-            with_news = self._xread(link, self.groups(names), self.cursors, 1)
-            wanted = [queue for queue in names if queue in with_news or queue in self._unverified]
-        if not wanted:
+            new_entries = self._xread(link, self.group_by_slot(names), self.cursors, 1)
+            queues_to_read = [
+                queue for queue in names if queue in new_entries or queue in self._unverified
+            ]
+        if not queues_to_read:
             return []
         # The last event is read again: only if it is still there has nothing been trimmed since.
-        starts = {queue: just_before(self.cursors[queue]) for queue in wanted}
-        limit = max(MIN_EVENTS_OF_QUEUE, min(events.PAGE, EVENTS_AT_ONCE // len(wanted)))
-        replies = self._xread(link, self.groups(wanted), starts, limit)
+        starts = {queue: just_before(self.cursors[queue]) for queue in queues_to_read}
+        limit = max(MIN_EVENTS_OF_QUEUE, min(events.PAGE, EVENTS_AT_ONCE // len(queues_to_read)))
+        replies = self._xread(link, self.group_by_slot(queues_to_read), starts, limit)
         batches = []
-        for queue in wanted:
+        for queue in queues_to_read:
             if queue in self.unread:
                 continue
             try:
@@ -164,7 +166,7 @@ class Follower(AbstractContextManager["Follower"]):
                     batch = self._read_in_pages(link, queue, limit)
                 else:
                     entries = parse(replies.get(queue))
-                    batch = self._batch(link, queue, entries)
+                    batch = self._build_batch(link, queue, entries)
                     batch = replace(batch, has_more=len(entries) == limit)
             except NoRoomError as error:
                 self.unread[queue] = str(error)
@@ -208,20 +210,20 @@ class Follower(AbstractContextManager["Follower"]):
         remaining = events.read_range(link, queue, "XRANGE", self.cursors[queue] or "-", "+")
         entries = events.take(remaining, limit)
         has_more = next(remaining, None) is not None
-        batch = replace(self._batch(link, queue, entries), has_more=has_more)
+        batch = replace(self._build_batch(link, queue, entries), has_more=has_more)
         # Unlike one XREAD, pages can miss events that are trimmed or deleted between them.
         if batch.events and not (batch.gap or events.holds(link, queue, entries[0].id)):
-            gap = events.extent(link, queue).break_after(entries[0].id)
+            gap = events.extent(link, queue).classify_gap(entries[0].id)
             return replace(batch, gap=gap)
         return batch
 
-    def _batch(self, link: Link, queue: Queue, entries: list[Event]) -> Batch:
+    def _build_batch(self, link: Link, queue: Queue, entries: list[Event]) -> Batch:
         cursor = self.cursors[queue]
         self.emptied.discard(queue)
         if entries and entries[0].id == cursor:
             return Batch(queue, entries[1:], cursor=entries[-1].id)
         extent = events.extent(link, queue)
-        gap = extent.break_after(cursor)
+        gap = extent.classify_gap(cursor)
         if extent.last and not (entries or extent.first):  # it was trimmed to nothing
             self.emptied.add(queue)
             return Batch(queue, (), "" if extent.last == cursor else gap, extent.last)
@@ -235,10 +237,10 @@ class Follower(AbstractContextManager["Follower"]):
         return Batch(queue, (), gap, events.last_id(link, queue, cursor))
 
     def _renew_subscriptions(self, masters: Masters) -> None:
-        for queue, address in self._published.items():
+        for queue, address in self._bull_queues.items():
             if queue in self.refused:
                 continue
-            if not may_subscribe(link := masters.link_of(queue)):
+            if not may_subscribe(link := masters.get_connection(queue)):
                 self.unread[queue] = str(NoRoomError(("PSUBSCRIBE", queue.key("*"))))
                 self._unsubscribe(str(link.address))
             elif address != str(link.address):
@@ -253,7 +255,7 @@ class Follower(AbstractContextManager["Follower"]):
             except TargetError:
                 self._unsubscribe(address)
         batches = []
-        for queue, is_subscribed in self._published.items():
+        for queue, is_subscribed in self._bull_queues.items():
             # The gap is reported once it is over, so that an export after it covers all of it.
             if is_subscribed and queue in self._interrupted:
                 self._interrupted.discard(queue)
@@ -264,7 +266,7 @@ class Follower(AbstractContextManager["Follower"]):
 
     def _subscribe(self, queue: Queue, link: Link) -> None:
         address = str(link.address)
-        if self._published[queue] is not None:  # its master has changed
+        if self._bull_queues[queue] is not None:  # its master has changed
             self._interrupted.add(queue)
         try:
             if address not in self._subscriptions:
@@ -276,14 +278,14 @@ class Follower(AbstractContextManager["Follower"]):
         except RefusedError as error:
             self.refused[queue] = str(error)
             return
-        self._published[queue] = address
+        self._bull_queues[queue] = address
 
     def _unsubscribe(self, address: str) -> None:
         if subscription := self._subscriptions.pop(address, None):
             subscription.link.close()
-        for queue in self._published:
-            if self._published[queue] == address:
-                self._published[queue] = None
+        for queue in self._bull_queues:
+            if self._bull_queues[queue] == address:
+                self._bull_queues[queue] = None
                 self._interrupted.add(queue)
 
 
@@ -314,7 +316,7 @@ class Subscription:
         self.link = link
         self._queues: dict[bytes, list[Queue]] = defaultdict(list)
         """The queues by channel pattern. Same-named queues in several databases share one."""
-        self._early: list[Reply] = []
+        self._pending_messages: list[Reply] = []
         self._last_id = (0, 0)
 
     def add(self, queue: Queue) -> None:
@@ -324,14 +326,14 @@ class Subscription:
             return
         self.link.send(("PSUBSCRIBE", pattern))
         while isinstance(reply := self.link.receive(), tuple) and reply[0] == b"pmessage":
-            self._early.append(reply)
+            self._pending_messages.append(reply)
         if isinstance(reply, ErrorReply):
             raise RefusedError(f"the server rejected PSUBSCRIBE: {reply.text}")
         self._queues[pattern].append(queue)
 
     def receive(self) -> Iterator[tuple[Queue, Event]]:
         """Yield the events published so far, each with its queue."""
-        messages, self._early = self._early, []
+        messages, self._pending_messages = self._pending_messages, []
         self.link.send(("PING",))  # its reply follows all earlier messages
         while isinstance(reply := self.link.receive(), tuple) and reply[0] == b"pmessage":
             messages.append(reply)

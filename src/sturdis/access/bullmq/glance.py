@@ -30,23 +30,27 @@ class Glances:
     def __init__(self) -> None:
         self._in_use: dict[Queue, dict[object, int]] = {}
 
-    def look(self, link: Link, names: Sequence[Queue], late_ms: int) -> list[QueueSnapshot]:
+    def read_snapshots(
+        self, link: Link, names: Sequence[Queue], late_ms: int
+    ) -> list[QueueSnapshot]:
         """Return a snapshot of each queue, as `queues.look` does. `names` must be known queues.
 
         Raises:
             RefusedError: The user may not read them.
         """
         batches = (names[start : start + AT_ONCE] for start in range(0, len(names), AT_ONCE))
-        return [snapshot for batch in batches for snapshot in self._look(link, batch, late_ms)]
+        return [
+            snapshot for batch in batches for snapshot in self._read_batch(link, batch, late_ms)
+        ]
 
-    def _look(self, link: Link, names: Sequence[Queue], late_ms: int) -> list[QueueSnapshot]:
+    def _read_batch(self, link: Link, names: Sequence[Queue], late_ms: int) -> list[QueueSnapshot]:
         due_ms = time.time_ns() // 1_000_000 - late_ms
-        questions = {name: bullmq.questions(name, due_ms) for name in names}
-        answers = self._ask(link, questions)
-        snapshots, doubtful = [], []
-        for name, commands in questions.items():
+        commands_by_queue = {name: bullmq.questions(name, due_ms) for name in names}
+        results = self._execute_reads(link, commands_by_queue)
+        snapshots, unconfirmed = [], []
+        for name, commands in commands_by_queue.items():
             replies = [
-                answers[name].get(command, _REPLY_FOR_MISSING_KEY[command[0]])
+                results[name].get(command, _REPLY_FOR_MISSING_KEY[command[0]])
                 for command in commands
             ]
             snapshot = bullmq.snapshot(name, replies)
@@ -56,16 +60,18 @@ class Glances:
             if is_queue and not snapshot.pause_note:
                 snapshots.append(snapshot)
             else:
-                doubtful.append(name)
-            self._remember(name, answers[name])
-        return queues.with_added_ms(link, snapshots) + queues.look(link, doubtful, late_ms=late_ms)
+                unconfirmed.append(name)
+            self._track_existing_keys(name, results[name])
+        return queues.with_added_ms(link, snapshots) + queues.look(
+            link, unconfirmed, late_ms=late_ms
+        )
 
     def keep_only(self, names: set[Queue]) -> None:
         """Drop the cached state of every queue that is not in `names`."""
         self._in_use = {name: keys for name, keys in self._in_use.items() if name in names}
 
-    def _ask(
-        self, link: Link, questions: Mapping[Queue, Sequence[Command]]
+    def _execute_reads(
+        self, link: Link, commands_by_queue: Mapping[Queue, Sequence[Command]]
     ) -> dict[Queue, dict[Command, Reply]]:
         """Run each queue's read commands, and return the replies by queue and command.
 
@@ -73,28 +79,28 @@ class Glances:
         those keys.
         """
         direct, skipped = {}, {}
-        for name, commands in questions.items():
+        for name, commands in commands_by_queue.items():
             in_use = self._in_use.get(name)
             direct[name] = [
                 command for command in commands if in_use is None or command[1] in in_use
             ]
             skipped[name] = [command for command in commands if command not in direct[name]]
         probes = {name: [_exists(unused)] if unused else [] for name, unused in skipped.items()}
-        replies = ask_each(link, ([*direct[name], *probes[name]] for name in questions))
-        answers, with_new_keys = {}, []
-        for name, own_replies in zip(questions, replies, strict=True):
-            answers[name] = dict(zip(direct[name], own_replies, strict=False))
-            if probes[name] and own_replies[-1] != 0:
+        replies = ask_each(link, ([*direct[name], *probes[name]] for name in commands_by_queue))
+        results, with_new_keys = {}, []
+        for name, queue_replies in zip(commands_by_queue, replies, strict=True):
+            results[name] = dict(zip(direct[name], queue_replies, strict=False))
+            if probes[name] and queue_replies[-1] != 0:
                 with_new_keys.append(name)
         skipped_replies = ask_each(link, (skipped[name] for name in with_new_keys))
-        for name, own_replies in zip(with_new_keys, skipped_replies, strict=True):
-            answers[name].update(zip(skipped[name], own_replies, strict=True))
-        return answers
+        for name, queue_replies in zip(with_new_keys, skipped_replies, strict=True):
+            results[name].update(zip(skipped[name], queue_replies, strict=True))
+        return results
 
-    def _remember(self, name: Queue, answers: Mapping[Command, Reply]) -> None:
+    def _track_existing_keys(self, name: Queue, results: Mapping[Command, Reply]) -> None:
         before = self._in_use.get(name, {})
         in_use = {key: remaining - 1 for key, remaining in before.items() if remaining > 1}
-        for command, reply in answers.items():
+        for command, reply in results.items():
             if any(reply) if isinstance(reply, tuple) else reply:
                 in_use[command[1]] = KEPT_IN_USE
         self._in_use[name] = in_use

@@ -40,8 +40,8 @@ def marks_of_file(link: Link, queue: Queue, file: str) -> dict[bytes, bytes]:
         RefusedError: The user may not read it.
     """
     (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(KEY))])
-    words, suffix = [*map(to_bytes, content)], b"@" + to_bytes(file)
-    fields = zip(words[::2], words[1::2], strict=True)
+    items, suffix = [*map(to_bytes, content)], b"@" + to_bytes(file)
+    fields = zip(items[::2], items[1::2], strict=True)
     return {name: value for name, value in fields if name.endswith(suffix) or b"@" not in name}
 
 

@@ -47,7 +47,7 @@ class KnownOnNode:
 
     def __init__(self, *, is_node: bool = False) -> None:
         self._databases: dict[int | None, _Database] = {}
-        self._is_node, self._glances, self._glanced = is_node, Glances(), 0
+        self._is_node, self._snapshot_reader, self._quick_scan_count = is_node, Glances(), 0
         self.is_complete = False
         """Whether the last full scan read all queues, so that a quick scan is sufficient."""
         self.latest: tuple[FoundQueues, ...] | None = None
@@ -62,7 +62,7 @@ class KnownOnNode:
         """The mean size of an event in each queue, in bytes."""
         self.shares: Sequence[MemoryShare] | Unseen = ()
 
-    def glance(
+    def quick_scan(
         self, link: Link, sizes: Mapping[int | None, int], late_ms: int
     ) -> tuple[FoundQueues, ...]:
         """Re-read the known queues and scan a slice for new ones. `sizes` has each database's keys.
@@ -70,30 +70,32 @@ class KnownOnNode:
         Raises:
             RefusedError: The user may not list or read the keys.
         """
-        self._glanced += 1
+        self._quick_scan_count += 1
         # In a Redis Cluster a worker may be connected to a node that does not have its queue.
-        asks_workers = max(sizes.values()) > 2 * SLICE and not self._is_node
-        workers = queues.workers(link) if asks_workers else []
+        should_list_workers = max(sizes.values()) > 2 * SLICE and not self._is_node
+        workers = queues.workers(link) if should_list_workers else []
         databases = []
         for db, size in sizes.items():
-            known = self._databases.setdefault(db, _Database())
-            if self._glanced % RETRY_GLANCES == 0:
-                known.rejected.clear()
+            cache = self._databases.setdefault(db, _Database())
+            if self._quick_scan_count % RETRY_GLANCES == 0:
+                cache.rejected.clear()
             number = link.db if db is None else db
-            served = (
+            worker_queues = (
                 bullmq.of_connection(worker.name, db) for worker in workers if worker.db == number
             )
             with selected(link, db):
-                named = _next_slice(link, db, known, GLANCE_STEP, 2 * SLICE).union(*served)
-                new = named - known.queues - known.rejected
-                snapshots = self._glances.look(link, [*known.queues], late_ms)
+                candidates = _next_slice(link, db, cache, GLANCE_STEP, 2 * SLICE).union(
+                    *worker_queues
+                )
+                new = candidates - cache.queues - cache.rejected
+                snapshots = self._snapshot_reader.read_snapshots(link, [*cache.queues], late_ms)
                 snapshots += queues.look(link, [*new], late_ms=late_ms)
-            known.queues = {snapshot.queue for snapshot in snapshots}
-            known.rejected |= new - known.queues
+            cache.queues = {snapshot.queue for snapshot in snapshots}
+            cache.rejected |= new - cache.queues
             snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
-            searched = size if known.is_searched else min(size, 2 * SLICE)
+            searched = size if cache.is_searched else min(size, 2 * SLICE)
             databases.append(FoundQueues(db, tuple(snapshots), (), size, searched))
-        self._glances.keep_only(
+        self._snapshot_reader.keep_only(
             set().union(*(database.queues for database in self._databases.values()))
         )
         return tuple(databases)
@@ -109,39 +111,41 @@ class KnownOnNode:
         Raises:
             RefusedError: The user may not list the keys.
         """
-        known = self._databases.setdefault(db, _Database())
+        cache = self._databases.setdefault(db, _Database())
         if found.searched >= found.total:
-            known.is_searched = True
+            cache.is_searched = True
             return found
         with selected(link, db):
-            more = known.queues | _next_slice(link, db, known)
+            extra_queues = cache.queues | _next_slice(link, db, cache)
         return found._replace(
             names=tuple(
-                sorted(more.union(found.names), key=lambda queue: (queue.prefix, queue.name))
+                sorted(
+                    extra_queues.union(found.names), key=lambda queue: (queue.prefix, queue.name)
+                )
             ),
-            searched=found.total if known.is_searched else found.searched,
-            guessed=found.guessed - more,
+            searched=found.total if cache.is_searched else found.searched,
+            guessed=found.guessed - extra_queues,
         )
 
-    def remember(self, databases: Iterable[FoundQueues]) -> None:
+    def update_queues(self, databases: Iterable[FoundQueues]) -> None:
         """Replace the cached names with the queues that the search confirmed."""
         for database in databases:
-            known = self._databases.setdefault(database.db, _Database())
-            known.queues = {snapshot.queue for snapshot in database.queues} | database.left_out
+            cache = self._databases.setdefault(database.db, _Database())
+            cache.queues = {snapshot.queue for snapshot in database.queues} | database.left_out
 
 
 def _next_slice(
-    link: Link, db: int | None, known: _Database, step: int = KEYS_A_STEP, keys_walked: int = SLICE
+    link: Link, db: int | None, cache: _Database, step: int = KEYS_A_STEP, keys_walked: int = SLICE
 ) -> set[Queue]:
     names: set[Queue] = set()
     for _step in range(keys_walked // step):
-        (reply,) = ask(link, [("SCAN", known.cursor, "MATCH", bullmq.PATTERN, "COUNT", step)])
+        (reply,) = ask(link, [("SCAN", cache.cursor, "MATCH", bullmq.PATTERN, "COUNT", step)])
         match reply:
             case (bytes() as cursor, keys):
                 names.update(filter(None, (bullmq.named_by(key, db) for key in strings(keys))))
-                known.cursor = cursor
+                cache.cursor = cursor
                 if cursor == b"0":
-                    known.is_searched = True
+                    cache.is_searched = True
                     break
     return names
 
@@ -160,7 +164,7 @@ class KnownQueues:
         self.is_survey = True
         """Whether the current check samples keys and re-reads every queue in full."""
 
-    def begin_round(self, *, is_survey: bool) -> None:
+    def start_check(self, *, is_survey: bool) -> None:
         """Clear the cached snapshots, and also the cached settings before a full scan."""
         self.is_survey = is_survey
         if is_survey:
@@ -171,7 +175,7 @@ class KnownQueues:
                 node.settings, node.takes_many_settings = (), True
                 node.neighbours.clear()
 
-    def on(self, link: Link) -> KnownOnNode:
+    def get_node_cache(self, link: Link) -> KnownOnNode:
         """Return the cache for one master. Outside a cluster, it survives a change of address."""
         address = str(link.address)
         if address not in self._by_address:

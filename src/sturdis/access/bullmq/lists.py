@@ -78,11 +78,11 @@ def without_markers(link: Link, queue: Queue, entries: Sequence[bytes]) -> list[
     Raises:
         RefusedError: The user may not read the jobs.
     """
-    doubtful = [entry for entry in entries if is_marker(entry)]
-    if not doubtful:
+    candidates = [entry for entry in entries if is_marker(entry)]
+    if not candidates:
         return list(entries)
-    replies = ask(link, [("EXISTS", queue.key(entry)) for entry in doubtful])
-    markers = {entry for entry, exists in zip(doubtful, replies, strict=True) if exists != 1}
+    replies = ask(link, [("EXISTS", queue.key(entry)) for entry in candidates])
+    markers = {entry for entry, exists in zip(candidates, replies, strict=True) if exists != 1}
     return [entry for entry in entries if entry not in markers]
 
 
@@ -219,10 +219,10 @@ class ListWatch:
         }
         self._seen: set[bytes] = set()
 
-    def seen(self) -> set[bytes]:
+    def poll_seen_ids(self) -> set[bytes]:
         """Read new list entries and return all tracked IDs seen so far."""
         for (key, is_head), before in [*self._ends.items()]:
-            for number, page in enumerate(self._pages(key, is_head=is_head)):
+            for number, page in enumerate(self._iter_pages(key, is_head=is_head)):
                 if not number:
                     self._ends[key, is_head] = set(page)
                 self._seen.update(job for job in page if job not in before and job in self._wanted)
@@ -230,7 +230,7 @@ class ListWatch:
                     break
         return self._seen
 
-    def _pages(self, key: str, *, is_head: bool) -> Iterator[Sequence[bytes]]:
+    def _iter_pages(self, key: str, *, is_head: bool) -> Iterator[Sequence[bytes]]:
         """Yield overlapping pages from one end inwards."""
         size, start = WATCHED + OVERLAP, 0
         while True:

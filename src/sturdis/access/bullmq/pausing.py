@@ -50,14 +50,14 @@ def commands(queue: QueueSnapshot, note: Pause) -> Iterator[tuple[bytes, ...]]:
     An unknown release is paused as by BullMQ 5: BullMQ 6 resumes jobs from the list `paused` too,
     while earlier ones would overwrite jobs in `wait`.
     """
-    release = BULL if queue.is_of_bull else dialects.major_of(queue.release) or KEEPS_WAITING - 1
+    major_version = BULL if queue.is_bull else dialects.major_of(queue.release) or KEEPS_WAITING - 1
     # No worker can use a queue with a key of the wrong type, so that must not end a restore.
     script = b"pcall(function()\n" + scripts.SCRIPTS["pause"] + b"\nend)"
     base = queue.queue.base_bytes + b":"
-    resuming = (b"EVAL", script, b"0", base, b"%d" % release, PAUSE_FIELD.encode())
+    resume_command = (b"EVAL", script, b"0", base, b"%d" % major_version, PAUSE_FIELD.encode())
     if queue.counts.get("paused"):  # resume first, to merge stranded jobs into the wait list
-        yield resuming
-    yield (*resuming, _encoded(note), b"restore")
+        yield resume_command
+    yield (*resume_command, _encoded(note), b"restore")
 
 
 def _encoded(note: Pause) -> bytes:

@@ -63,7 +63,7 @@ class FoundQueues(Struct, frozen=True):
     left_out: frozenset[Queue] = frozenset()
     """Possible queues that were not read because time ran out."""
 
-    def outside(self) -> list[bytes]:
+    def get_non_queue_keys(self) -> list[bytes]:
         """Return the sampled keys that belong to no queue."""
         known = {snapshot.queue for snapshot in self.queues} | self.left_out
         return [key for key in self.sample if known.isdisjoint(queues.holding(key, self.db))]
@@ -78,8 +78,8 @@ def named_queues(link: Connection, db: int | None = None) -> Iterator[set[Queue]
     cursor = b"0"
     while True:
         (step,) = ask(link, [("SCAN", cursor, "MATCH", queues.PATTERN, "COUNT", KEYS_A_STEP)])
-        named = (queues.named_by(key, db) for key in _keys(step))
-        yield {queue for queue in named if queue is not None}
+        candidates = (queues.named_by(key, db) for key in _keys(step))
+        yield {queue for queue in candidates if queue is not None}
         cursor = step[0] if isinstance(step, tuple) and step else b"0"
         if cursor == b"0":
             return
@@ -87,8 +87,8 @@ def named_queues(link: Connection, db: int | None = None) -> Iterator[set[Queue]
 
 def _named_at_once(link: Connection, db: int | None) -> Iterator[set[Queue]]:
     (keys,) = ask(link, [("KEYS", queues.PATTERN)])
-    named = (queues.named_by(key, db) for key in strings(keys))
-    yield {queue for queue in named if queue is not None}
+    candidates = (queues.named_by(key, db) for key in strings(keys))
+    yield {queue for queue in candidates if queue is not None}
 
 
 def every_queue(link: Link, *, is_alone: bool = False) -> Iterator[tuple[int, list[Queue]]]:
@@ -105,8 +105,8 @@ def every_queue(link: Link, *, is_alone: bool = False) -> Iterator[tuple[int, li
         with selected(link, db):
             number = link.db if db is None else db
             steps = _named_at_once if is_alone else named_queues
-            named = {queue for step in steps(link, number or None) for queue in step}
-            yield number, sorted(named, key=lambda queue: queue.base)
+            candidates = {queue for step in steps(link, number or None) for queue in step}
+            yield number, sorted(candidates, key=lambda queue: queue.base)
 
 
 def _keys(step: Reply) -> tuple[bytes, ...]:
@@ -144,8 +144,10 @@ def look(
     due_ms = time.time_ns() // 1_000_000 - late_ms
     replies = ask_each(link, (queues.questions(name, due_ms) for name in names))
     snapshots = list(map(queues.snapshot, names, replies))
-    unsure = _without_signs(link, [snapshot for snapshot in snapshots if not snapshot.has_settings])
-    not_queues = set(unsure) - _with_jobs(link, unsure, jobs)
+    unconfirmed = _without_signs(
+        link, [snapshot for snapshot in snapshots if not snapshot.has_settings]
+    )
+    not_queues = set(unconfirmed) - _with_jobs(link, unconfirmed, jobs)
     confirmed = [
         _with_current_note(link, snapshot)
         for snapshot in snapshots
@@ -167,13 +169,13 @@ def with_added_ms(link: Connection, found: Sequence[QueueSnapshot]) -> list[Queu
 def _without_signs(link: Connection, snapshots: Sequence[QueueSnapshot]) -> list[Queue]:
     """Return the names that show no sign of Bull: no pause, id counter or stalled check."""
     checked = ask(link, (("GET", snapshot.queue.key("stalled-check")) for snapshot in snapshots))
-    unsure = []
+    unconfirmed = []
     for snapshot, check in zip(snapshots, checked, strict=True):
         # Keys under `bull:mails:de` are deduplication IDs belonging to `bull:mails`.
         is_deduplication = "de" in snapshot.queue.base.split(":")[2:]
         if is_deduplication or not (snapshot.is_idle_bull or isinstance(check, bytes)):
-            unsure.append(snapshot.queue)
-    return unsure
+            unconfirmed.append(snapshot.queue)
+    return unconfirmed
 
 
 def _with_current_note(link: Connection, snapshot: QueueSnapshot) -> QueueSnapshot:
@@ -194,11 +196,11 @@ def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
     pause = queues.pause_of(note)
     if pause is None or not (start := pause.first_event):
         return False
-    later = islice(
+    later_events = islice(
         events.read_range(link, queue, "XRANGE", start, "+"), EVENTS_A_STEP * EVENT_STEPS
     )
     try:
-        return any(event.kind == "resumed" for event in later)
+        return any(event.kind == "resumed" for event in later_events)
     except RefusedError:  # the note stays as it is
         return False
 
@@ -207,10 +209,10 @@ def _with_jobs(
     link: Connection, names: Sequence[Queue], jobs: Mapping[Queue, Collection[bytes]]
 ) -> set[Queue]:
     """Return the names that have a job, recognised by the fields of its hash."""
-    firsts = ask_each(link, (_reading(name, last=0) for name in names))
+    first_entries = ask_each(link, (_reading(name, last=0) for name in names))
     ids = [
         (name, job)
-        for name, entries in zip(names, firsts, strict=True)
+        for name, entries in zip(names, first_entries, strict=True)
         for job in (*chain(*map(strings, entries)), *islice(jobs.get(name, ()), MOST_TRIED))
     ]
     hashes = ask(link, (("HMGET", name.key(job), *JOB_FIELDS) for name, job in ids))
@@ -295,8 +297,8 @@ class JobIds(NamedTuple):
 def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
     """Return the ids of all jobs of each queue, which must not change meanwhile."""
     hashes: dict[bytes, set[bytes]] = {name.base_bytes: set() for name in names}
-    beginning = common_prefix([name.base for name in names])
-    for keys in steps(link, "MATCH", f"{_literally(beginning)}*", "TYPE", "hash"):
+    prefix = common_prefix([name.base for name in names])
+    for keys in steps(link, "MATCH", f"{_literally(prefix)}*", "TYPE", "hash"):
         for key in keys:
             base, _colon, part = key.rpartition(b":")
             if base in hashes and part not in _PARTS:

@@ -164,8 +164,10 @@ def read_fields(
         RefusedError: The user may not read them.
     """
     for batch in _size_batches(link, ids, queue.key, names):
-        verb = "HMGET" if names else "HGETALL"
-        replies = ask(link, ((verb, queue.key(job), *names) for job in batch), measure=False)
+        command_name = "HMGET" if names else "HGETALL"
+        replies = ask(
+            link, ((command_name, queue.key(job), *names) for job in batch), measure=False
+        )
         hashes = (_fields(reply, names) for reply in replies)
         yield [Job(job, fields) for job, fields in zip(batch, hashes, strict=True) if fields]
 
@@ -214,10 +216,10 @@ def _size_batches(
 
     Raises `NoRoomError` if a single job is too large.
     """
-    verb = "HMGET" if names else "HGETALL"
+    command_name = "HMGET" if names else "HGETALL"
     for start in range(0, len(ids), PAGE):
         page = ids[start : start + PAGE]
-        commands: list[Command] = [(verb, key_of(job), *names) for job in page]
+        commands: list[Command] = [(command_name, key_of(job), *names) for job in page]
         sizes, limits = budget.sizes(link, commands), budget.room(link)
         for batch in room.batches(sizes, min(READ_BYTES, limits.batch)):
             if sizes[batch.start] > limits.item:
@@ -337,7 +339,14 @@ def _add_deduplication(link: Link, jobs: Sequence[ReadJob]) -> None:
     reads = (("GET", b"de:"), ("PTTL", b"de:"), ("HGETALL", b"dn:"))
     names = [(job.base, to_bytes(job.fields["deid"])) for job in jobs]
     replies = iter(
-        ask(link, ((verb, base + part + name) for base, name in names for verb, part in reads))
+        ask(
+            link,
+            (
+                (command_name, base + part + name)
+                for base, name in names
+                for command_name, part in reads
+            ),
+        )
     )
     for job, owner, ttl, next_job in zip(jobs, replies, replies, replies, strict=True):
         if owner == job.id and ttl != -2:  # noqa: PLR2004  PTTL: the key has just expired

@@ -27,14 +27,14 @@ def release_of(link: Link, queue: Queue, asked: int | None = None) -> int:
         UsageError: `usage`: there is no such queue, or its version is not supported.
         RefusedError: The user may not read it.
     """
-    snapshot, possible = _releases(link, queue)
-    return asked or dialects.for_jobs(possible, is_paused=snapshot.is_paused)
+    snapshot, versions = _releases(link, queue)
+    return asked or dialects.for_jobs(versions, is_paused=snapshot.is_paused)
 
 
 def release_for_pausing(link: Link, queue: Queue, asked: int | None = None) -> int:
     """Return the version like `release_of`, but 0 unless its pause format is certain."""
-    _snapshot, possible = _releases(link, queue)
-    return asked or dialects.for_pausing(possible)
+    _snapshot, versions = _releases(link, queue)
+    return asked or dialects.for_pausing(versions)
 
 
 def _releases(link: Link, queue: Queue) -> tuple[QueueSnapshot, tuple[int, ...]]:
@@ -47,7 +47,7 @@ def _releases(link: Link, queue: Queue) -> tuple[QueueSnapshot, tuple[int, ...]]
             why=f"Sturdis supports Bull 3 and BullMQ 3 to {NEWEST}",
             do="call the equivalent BullMQ method from your application instead",
         )
-    if snapshot.is_of_bull:
+    if snapshot.is_bull:
         return snapshot, (BULL,)
     return snapshot, dialects.possible_releases(snapshot.release, _traces(link, snapshot))
 
@@ -63,13 +63,13 @@ def _traces(link: Link, snapshot: QueueSnapshot) -> dialects.Traces:
     )
     ids = chain(*map(strings, newest))
     attempts = ask(link, (("HMGET", key(job), "atm", "attemptsMade") for job in ids))
-    counted = [reply for reply in attempts if isinstance(reply, tuple)]
+    attempt_counts = [reply for reply in attempts if isinstance(reply, tuple)]
     return dialects.Traces(
         has_marker=marker == b"zset",
         has_priority=priority == b"zset",
         has_priority_counter=counter == b"string",
-        has_short_fields=any(short for short, _long in counted),
-        has_long_fields=any(long and not short for short, long in counted),
+        has_short_fields=any(short for short, _long in attempt_counts),
+        has_long_fields=any(long and not short for short, long in attempt_counts),
         has_paused_list=bool(snapshot.counts.get("paused")),
         waits_while_paused=snapshot.is_paused and bool(snapshot.counts.get("waiting")),
     )

@@ -133,7 +133,7 @@ def read(path: Path) -> Saved:
                     saved.damaged.append(number)
                 if len(saved.causes) < CAUSES_KEPT:
                     saved.causes[number] = str(error)
-    saved.gaps = [*exports.gaps()]
+    saved.gaps = [*exports.iter_gaps()]
     if not (saved.releases or (exports.ends and not saved.causes)):
         causes = (f"line {number}: {cause}" for number, cause in saved.causes.items())
         raise _unusable(
@@ -215,7 +215,7 @@ class _Exports:
         elif line.reason == WHOLE:
             self._lines[line.file] += not isinstance(line, Header)
 
-    def gaps(self) -> Iterator[str]:
+    def iter_gaps(self) -> Iterator[str]:
         for name in {**self._lines, **self.ends}:
             if (end := self.ends.get(name)) is None:
                 yield (
@@ -308,5 +308,5 @@ def _raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
 
 
 def _unusable(headline: str, why: str) -> UsageError:
-    do = f"pass a file written by `{sturdis()} queues export`, `clean`, `remove` or `repair`"
-    return UsageError("usage", headline, why=why, do=do)
+    advice = f"pass a file written by `{sturdis()} queues export`, `clean`, `remove` or `repair`"
+    return UsageError("usage", headline, why=why, do=advice)

@@ -67,18 +67,18 @@ class Knowledge(Struct, frozen=True, gc=False):
 
 def fate_of(known: Knowledge, policy: Policy) -> Fate:
     """Decide whether a job is restored, and if not, why."""
-    explained = known.explained
-    if explained in ("removed", "vanished") and policy.removed:
-        explained = None
+    reason = known.explained
+    if reason in ("removed", "vanished") and policy.removed:
+        reason = None
 
     # Repeating one run is better than a scheduler that never fires again.
-    if known.drives_scheduler and explained in (None, "ran", "expired", "removed"):
-        if explained or known.may_have_run:
+    if known.drives_scheduler and reason in (None, "ran", "expired", "removed"):
+        if reason or known.may_have_run:
             return "unknown"
         return "lost"
 
-    if explained:
-        return explained
+    if reason:
+        return reason
     # The newer job does the same work.
     if known.is_added_again and not policy.new_ids:
         return "reused"
@@ -114,8 +114,8 @@ def held_back(job: JobLine) -> JobLine | None:
 
     BullMQ adds it when a worker finishes the job. If a restore fails the job, it must do the same.
     """
-    words = job.deduplication[2:]
-    stored = dict(zip(words[::2], words[1::2], strict=True))
+    items = job.deduplication[2:]
+    stored = dict(zip(items[::2], items[1::2], strict=True))
     if not stored:
         return None
     fields = {name: stored[key] for key, name in _OF_HELD_JOB.items() if key in stored}
@@ -143,7 +143,7 @@ def with_results(parent: JobLine, results: Mapping[str, str]) -> JobLine:
     if not results:
         return parent
     waiting = [child for child in parent.dependencies if child not in results]
-    processed = [*parent.processed, *(word for pair in results.items() for word in pair)]
+    processed = [*parent.processed, *(item for pair in results.items() for item in pair)]
     parent = replace(parent, dependencies=waiting, processed=processed)
     if waiting or parent.state != "waiting-children":
         return parent

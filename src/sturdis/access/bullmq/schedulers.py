@@ -48,8 +48,8 @@ class Runs:
     def has_run(self, scheduler: Scheduler, ids: Sequence[bytes]) -> bool | None:
         """Return whether a worker fetched the scheduler's job, one of `ids`; None if unknown."""
         fetched, since_ms = self._events
-        if named := [fetched[job] for job in ids if job in fetched]:
-            return any(named)
+        if matches := [fetched[job] for job in ids if job in fetched]:
+            return any(matches)
         if scheduler.has_template and since_ms < scheduler.due_ms:
             return False
         return None  # the job of a repeatable may have an id that cannot be derived
@@ -68,20 +68,20 @@ def read(
     runs = runs or Runs(link, queue)
     (version,) = ask(link, [("HGET", queue.key("meta"), "version")])
     release = text(version).partition("bullmq:")[2]
-    stored = ask(link, [("HGETALL", queue.key(layout.SCHEDULED + member)) for member in before])
+    templates = ask(link, [("HGETALL", queue.key(layout.SCHEDULED + member)) for member in before])
     candidates = [[*layout.next_job_ids(member, due)] for member, due in before.items()]
     replies = ask_each(
         link, ([("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids] for ids in candidates)
     )
     after = due_times(link, queue, members)
     for (member, due), template, ids, fields in zip(
-        before.items(), stored, candidates, replies, strict=True
+        before.items(), templates, candidates, replies, strict=True
     ):
         if after.get(member) == due:
-            scheduler = Scheduler.of(member, due, mapping(template), release)
+            scheduler = Scheduler.from_hash(member, due, mapping(template), release)
             job = next(filter(None, map(to_job, ids, fields)), None)
             if job and job.is_finished and _is_pending(link, queue, job.id):
-                job = job.added_again()
+                job = job.as_unfinished()
             if not (job or scheduler.stores_limit):
                 scheduler = scheduler._replace(has_run=runs.has_run(scheduler, ids))
             yield scheduler, job

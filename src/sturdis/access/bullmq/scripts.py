@@ -81,14 +81,16 @@ def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | by
         raise _without_hash_tag(queue)
     script_arguments = (queue.key(""), release, *arguments)
     reply = _evaluate(link, script, len(keys), *keys, *script_arguments)
-    if isinstance(reply, ErrorReply) and reply.wants_key:
+    if isinstance(reply, ErrorReply) and reply.requires_key:
         reply = _evaluate(link, script, 1, queue.key("meta"), *script_arguments)
     return reply
 
 
 def _evaluate(link: Link, script: bytes, *rest: str | bytes | int) -> Reply:
     reply = link.call("EVALSHA", hashlib.sha1(script, usedforsecurity=False).hexdigest(), *rest)
-    if isinstance(reply, ErrorReply) and (reply.withheld or reply.text.startswith("NOSCRIPT")):
+    if isinstance(reply, ErrorReply) and (
+        reply.is_command_unavailable or reply.text.startswith("NOSCRIPT")
+    ):
         reply = link.call("EVAL", script, *rest)
     return reply
 
@@ -153,8 +155,8 @@ def allowed(link: Link, what: str) -> Iterator[None]:
         ) from error
     except RefusedError as error:
         why = str(error)
-        do = remedy(why, link.user)
-        raise TargetError("target.not_allowed", what, why=why, do=do) from error
+        advice = remedy(why, link.user)
+        raise TargetError("target.not_allowed", what, why=why, do=advice) from error
 
 
 def remedy(error: str, user: str, keys: str = "") -> str:
@@ -165,19 +167,19 @@ def remedy(error: str, user: str, keys: str = "") -> str:
         user: The ACL user that sent the command.
         keys: An ACL key pattern to mention, with a leading space.
     """
-    if ErrorReply(error).forbidden:
-        _before, _lacks, rights = error.partition(" lacks ")
-        if not rights:  # the server itself names a command, or none
-            named = re.findall(r"'([a-z|]+)' command", error)
-            if not named:
+    if ErrorReply(error).is_forbidden:
+        _before, _lacks, permissions = error.partition(" lacks ")
+        if not permissions:  # the server itself names a command, or none
+            command_names = re.findall(r"'([a-z|]+)' command", error)
+            if not command_names:
                 return f"log in as a user with read and write access to the queue's keys{keys}"
             # Keys are not added on a guess: a user with `~*` is refused any further pattern.
-            rights = " ".join(f"+{name}" for name in named)
+            permissions = " ".join(f"+{name}" for name in command_names)
         return (
             "log in as a user with these permissions, such as your application's user, or ask an "
             "administrator to grant them:\n"
-            f"  ACL SETUSER {user} {rights}"
+            f"  ACL SETUSER {user} {permissions}"
         )
-    words = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}  # of Dragonfly
-    remedies = (remedy for word, remedy in REMEDIES.items() if word in words)
+    error_codes = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}  # of Dragonfly
+    remedies = (remedy for code, remedy in REMEDIES.items() if code in error_codes)
     return next(remedies, f"run `{sturdis()} doctor` on the same server to check its health")

@@ -98,9 +98,14 @@ def search_queues(
         RefusedError: The user may not list or read keys.
         TargetError: The server does not answer. A master of several is a gap in the coverage.
     """
-    cache = known.on(link) if known and one_node else None
-    if known and cache and not known.is_survey and (glanced := _glance(link, cache, known.late_ms)):
-        return glanced
+    cache = known.get_node_cache(link) if known and one_node else None
+    if (
+        known
+        and cache
+        and not known.is_survey
+        and (quick_result := _glance(link, cache, known.late_ms))
+    ):
+        return quick_result
     with Masters(link, one_node=one_node) as masters:
         if cache:
             name_search = _search_again(masters, cache, min(sample, known_queues.SAMPLE), seconds)
@@ -108,11 +113,11 @@ def search_queues(
             name_search = search_names(
                 masters, sample=sample, seconds=seconds, progress=progress, least_step=least_step
             )
-        found = _read_databases(masters, name_search, look_seconds, late_ms)
+        result = _read_databases(masters, name_search, look_seconds, late_ms)
         if cache:
-            cache.remember(found.databases)
-            cache.is_complete = found.coverage.is_complete
-        return found
+            cache.update_queues(result.databases)
+            cache.is_complete = result.coverage.is_complete
+        return result
 
 
 def _read_databases(
@@ -140,7 +145,7 @@ def _glance(link: Link, known: KnownOnNode, late_ms: int) -> QueueSearch | None:
         sizes_by_db: dict[int | None, int] = {None: sizes.pop(link.db, 0)}
         sizes_by_db.update(sizes.items())
         try:
-            latest = known.glance(link, sizes_by_db, late_ms)
+            latest = known.quick_scan(link, sizes_by_db, late_ms)
         except RefusedError:
             return None
         if any(database.searched < database.total for database in latest):
@@ -183,10 +188,10 @@ def workers(masters: Masters) -> list[WorkerConnection] | None:
         return None
     for link in masters.links.values():
         try:
-            listed = sorted(queues.workers(link), key=lambda worker: worker.name)
+            connections = sorted(queues.workers(link), key=lambda worker: worker.name)
         except (RefusedError, TargetError):
             return None
-        for name, group in groupby(listed, key=lambda worker: worker.name):
+        for name, group in groupby(connections, key=lambda worker: worker.name):
             by_name[name] = max(by_name.get(name, []), list(group), key=len)
     return [*chain(*by_name.values())]
 
@@ -212,7 +217,7 @@ def _read(
         for start in range(0, len(names), LOOKED_AT):
             if name not in masters.links or time.monotonic() >= deadline:
                 break
-            with masters.using(name) as link, keyspace.selected(link, db):
+            with masters.use_master(name) as link, keyspace.selected(link, db):
                 batch = names[start : start + LOOKED_AT]
                 snapshots += queues.look(link, batch, late_ms=late_ms)
                 unread.difference_update(batch)
@@ -251,21 +256,21 @@ class _Scan:
     def searched(self) -> int:
         return self.total if self.is_done else min(self.examined, self.total - 1)
 
-    def commands(self, sample: int, step: int) -> list[Command]:
+    def build_commands(self, sample: int, step: int) -> list[Command]:
         if self.cursor is None:
             return [("DBSIZE",), ("SCAN", 0, "COUNT", sample)]
         return [("SCAN", self.cursor, "MATCH", bullmq.PATTERN, "COUNT", step)]
 
     def advance(self, replies: Sequence[Reply], sample: int, step: int) -> None:
-        """Update the scan from the replies to `commands`."""
+        """Update the scan from the replies to `build_commands`."""
         match replies[-1]:
             case (bytes() as cursor, batch):
                 pass
             case unexpected:  # Treating it as the end would claim a complete search.
                 raise RefusedError(f"unexpected reply to SCAN: {text(unexpected)[:40]!r}")
         keys = strings(batch)
-        named = (bullmq.named_by(key, self.db, any_bytes=self.any_bytes) for key in keys)
-        self.names.update(filter(None, named))
+        candidates = (bullmq.named_by(key, self.db, any_bytes=self.any_bytes) for key in keys)
+        self.names.update(filter(None, candidates))
         if self.cursor is None:
             self.total, self.sample, step = count(replies[0]), keys[: 2 * sample], len(keys)
             self.guessed.update(chain(*(bullmq.holding(key, self.db) for key in self.sample)))
@@ -282,9 +287,9 @@ class _NodeSearch:
     ) -> None:
         self._link, self._sample, self._least_step = link, sample, least_step
         self.failures: list[str] = []
-        began = time.monotonic()
+        started_at = time.monotonic()
         keyspace = info(link, "keyspace")
-        self._round_trip = time.monotonic() - began
+        self._round_trip = time.monotonic() - started_at
         if isinstance(keyspace, Unseen) and not own_db_only:
             self.failures.append(f"cannot list the other databases: {keyspace.reason}")
         sizes = {} if isinstance(keyspace, Unseen) else database_sizes(keyspace)
@@ -292,20 +297,20 @@ class _NodeSearch:
         if not own_db_only:
             self.scans |= {db: _Scan(db, max(1, size), any_bytes) for db, size in sizes.items()}
 
-    def add_queues_of_workers(self, is_here: Callable[[Queue], bool]) -> None:
+    def add_worker_queues(self, is_here: Callable[[Queue], bool]) -> None:
         """Add queues that SCAN may have missed, based on worker connection names."""
         try:
-            connected = queues.workers(self._link)
+            connections = queues.workers(self._link)
         except RefusedError:
             return
         for scan in self.pending:
             db = self._link.db if scan.db is None else scan.db
-            named = (
+            candidates = (
                 bullmq.of_connection(worker.name, scan.db)
-                for worker in connected
+                for worker in connections
                 if worker.db == db
             )
-            names = [*filter(is_here, set(chain(*named)) - scan.names)]
+            names = [*filter(is_here, set(chain(*candidates)) - scan.names)]
             # Any client may have such a name, and this user may lack access to the keys that it
             # suggests.
             commands: list[Command] = [
@@ -330,21 +335,22 @@ class _NodeSearch:
         scans, link = self.pending[:DATABASES_AT_ONCE], self._link
         step = max(1, max(keys_a_step(self._round_trip), self._least_step) // len(scans))
         batches = [
-            _in_database(scan.db, link.db, scan.commands(self._sample, step)) for scan in scans
+            _in_database(scan.db, link.db, scan.build_commands(self._sample, step))
+            for scan in scans
         ]
-        began = time.monotonic()
+        started_at = time.monotonic()
         replies = iter(link.call_all([*chain(*batches)]))
-        self._round_trip = min(self._round_trip, time.monotonic() - began)
+        self._round_trip = min(self._round_trip, time.monotonic() - started_at)
         for scan, batch in zip(scans, batches, strict=True):
-            own_replies = [next(replies) for _command in batch]
-            if refusal := next(_refusals(batch, own_replies), ""):
+            scan_replies = [next(replies) for _command in batch]
+            if refusal := next(_refusals(batch, scan_replies), ""):
                 if scan.db is None:
                     raise RefusedError(refusal)
                 scan.refusal = refusal
                 self.failures.append(f"database {scan.db}: {refusal}")
             else:
                 scan.advance(
-                    own_replies if scan.db is None else own_replies[1:-1], self._sample, step
+                    scan_replies if scan.db is None else scan_replies[1:-1], self._sample, step
                 )
 
 
@@ -386,7 +392,7 @@ def search_names(
     """
     nodes: dict[str, _NodeSearch] = {}
     for name in tuple(masters.links):
-        with masters.using(name) as link:
+        with masters.use_master(name) as link:
             node = _NodeSearch(
                 link, sample, own_db_only=own_db_only, any_bytes=any_bytes, least_step=least_step
             )
@@ -397,14 +403,14 @@ def search_names(
         if has_walked and time.monotonic() >= end:
             break
         for name in pending:
-            with masters.using(name):
+            with masters.use_master(name):
                 nodes[name].step()
         has_walked = True
         if progress:
             progress(_coverage(nodes, masters))
     for name in pending:
-        with masters.using(name):
-            nodes[name].add_queues_of_workers(partial(masters.is_on, name))
+        with masters.use_master(name):
+            nodes[name].add_worker_queues(partial(masters.owns_queue, name))
     databases = {db: _merged(scans) for db, scans in _by_database(nodes).items()}
     return NameSearch(databases, _coverage(nodes, masters))
 

@@ -27,9 +27,9 @@ class Waiter(AbstractContextManager["Waiter"]):
     def __init__(self) -> None:
         self._blocked: dict[tuple[str, frozenset[Queue]], Link] = {}
         self._idle: dict[tuple[str, frozenset[Queue]], Link] = {}
-        self._alarm, self._bell = socket.socketpair()
-        self._alarm.setblocking(False)  # noqa: FBT003
-        self._bell.setblocking(False)  # noqa: FBT003
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._wakeup_reader.setblocking(False)  # noqa: FBT003
+        self._wakeup_writer.setblocking(False)  # noqa: FBT003
 
     def __exit__(self, *_error: object) -> None:
         self.close()
@@ -37,13 +37,13 @@ class Waiter(AbstractContextManager["Waiter"]):
     def close(self) -> None:
         """Close all connections."""
         self._close_except(set())
-        self._alarm.close()
-        self._bell.close()
+        self._wakeup_reader.close()
+        self._wakeup_writer.close()
 
     def wake(self) -> None:
         """End the current or the next wait. Any thread may call this."""
         with suppress(OSError):
-            self._bell.send(b"!")
+            self._wakeup_writer.send(b"!")
 
     def wait(self, follower: Follower, masters: Masters, seconds: float) -> bool:
         """Wait up to `seconds` for an event, and return whether the follower should read.
@@ -52,7 +52,7 @@ class Waiter(AbstractContextManager["Waiter"]):
             TargetError: The server does not answer.
         """
         try:
-            is_blocked = self._block(follower, masters)
+            is_blocked = self._start_blocking_reads(follower, masters)
             ready = self._select(follower, seconds if is_blocked else min(seconds, POLL_SECONDS))
             for key, link in [*self._blocked.items()]:
                 if link in ready:
@@ -65,18 +65,20 @@ class Waiter(AbstractContextManager["Waiter"]):
         # A read also checks that a subscription is alive.
         return bool(ready or follower.subscriptions or follower.unread) or not is_blocked
 
-    def _block(self, follower: Follower, masters: Masters) -> bool:
+    def _start_blocking_reads(self, follower: Follower, masters: Masters) -> bool:
         """Send a blocking XREAD per group of streams; return False if they must be polled."""
         groups = {
             (str(link.address), frozenset(names)): (link, db, names)
-            for link, db, cursors in masters.by_location(follower.cursors)
-            for names in follower.groups(cursors)
+            for link, db, cursors in masters.group_by_location(follower.cursors)
+            for names in follower.group_by_slot(cursors)
         }
         # The reply is an event that does not exist yet, and so cannot be measured.
-        rooms = (
+        reply_limits = (
             budget.room(link) for key, (link, *_) in groups.items() if key not in self._blocked
         )
-        if len(groups) > MAX_CONNECTIONS or not all(room.fits_any_item for room in rooms):
+        if len(groups) > MAX_CONNECTIONS or not all(
+            limits.fits_any_item for limits in reply_limits
+        ):
             self._close_except(set())
             return False
         self._close_except({*groups})
@@ -87,18 +89,18 @@ class Waiter(AbstractContextManager["Waiter"]):
                 self._idle[key] = Link(link.address)
                 if db is not None:
                     self._idle[key].call("SELECT", db)
-            waiting = self._blocked[key] = self._idle.pop(key)
-            waiting.send(xread(names, follower.cursors, "COUNT", 1, "BLOCK", BLOCK_MS))
+            blocking_conn = self._blocked[key] = self._idle.pop(key)
+            blocking_conn.send(xread(names, follower.cursors, "COUNT", 1, "BLOCK", BLOCK_MS))
         return True
 
     def _select(self, follower: Follower | None, seconds: float) -> list[object]:
         with selectors.DefaultSelector() as selector:
-            selector.register(self._alarm, selectors.EVENT_READ)
+            selector.register(self._wakeup_reader, selectors.EVENT_READ)
             for link in (*self._blocked.values(), *follower.subscriptions) if follower else ():
                 selector.register(link, selectors.EVENT_READ)
             ready: list[object] = [key.fileobj for key, _mask in selector.select(max(0, seconds))]
         with suppress(BlockingIOError):
-            self._alarm.recv(1024)
+            self._wakeup_reader.recv(1024)
         return ready
 
     def _close_except(self, keep: set[tuple[str, frozenset[Queue]]]) -> None:

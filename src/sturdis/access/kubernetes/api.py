@@ -85,7 +85,7 @@ class Cluster(AbstractContextManager["Cluster"]):
             ClusterError: It cannot be read.
         """
         with suppress_codes("cluster.not_found"):
-            return self._session.json("get", ref)
+            return self._session.request_json("get", ref)
         return None
 
     def list(
@@ -105,10 +105,10 @@ class Cluster(AbstractContextManager["Cluster"]):
         params = selecting(labels, fields) | {"limit": PAGE}
         items: list[Manifest] = []
         while True:
-            answer = self._session.json("list", ref, params=params)
+            response = self._session.request_json("list", ref, params=params)
             # The items of a list lack apiVersion and kind.
-            items += [kind.manifest() | item for item in answer.get("items") or ()]
-            continue_token = (answer.get("metadata") or {}).get("continue")
+            items += [kind.build_manifest() | item for item in response.get("items") or ()]
+            continue_token = (response.get("metadata") or {}).get("continue")
             if not continue_token:
                 return items
             params["continue"] = continue_token
@@ -126,11 +126,11 @@ class Cluster(AbstractContextManager["Cluster"]):
         """
         params = {"fieldManager": MANAGER, "force": json.dumps(force)}
         params |= {"dryRun": "All"} if dry_run else {}
-        return self._session.json(
+        return self._session.request_json(
             "patch", ref_of(manifest), params=params, body=manifest, content_type=APPLY
         )
 
-    def trial(self, manifest: Manifest, namespace: str | None = None) -> Manifest:
+    def dry_run_create(self, manifest: Manifest, namespace: str | None = None) -> Manifest:
         """Create an object as a dry run, and return it with the API server's defaults.
 
         Args:
@@ -148,7 +148,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         ref = Ref(ref_of(manifest).kind, "", meta.get("namespace", ""))
         params = {"fieldManager": MANAGER, "dryRun": "All"}
         body = manifest | {"metadata": meta}
-        created = self._session.json(
+        created = self._session.request_json(
             "create", ref, params=params, body=body, named=ref_of(manifest)
         )
         return created | {"metadata": created["metadata"] | {"name": original_meta["name"]}}
@@ -160,7 +160,9 @@ class Cluster(AbstractContextManager["Cluster"]):
             ClusterError: It does not exist, or the change is refused.
         """
         params = {"fieldManager": MANAGER}
-        return self._session.json("patch", ref, params=params, body=changes, content_type=MERGE)
+        return self._session.request_json(
+            "patch", ref, params=params, body=changes, content_type=MERGE
+        )
 
     def delete(
         self, ref: Ref, *, orphan: bool = False, uid: str | None = None, at_once: bool = False
@@ -181,7 +183,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         options |= {"gracePeriodSeconds": 0} if at_once else {}
         options |= {"preconditions": {"uid": uid}} if uid is not None else {}
         with suppress_codes("cluster.not_found"):
-            self._session.json("delete", ref, body=options)
+            self._session.request_json("delete", ref, body=options)
 
     def watch(
         self,
@@ -206,7 +208,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         broken = False
         while (remaining := end - time.monotonic()) > 0:
             try:
-                for manifest in self._watched(ref, params, min(remaining, WATCH_SECONDS)):
+                for manifest in self._watch_once(ref, params, min(remaining, WATCH_SECONDS)):
                     broken = False
                     yield manifest
             except ClusterError as error:
@@ -214,9 +216,11 @@ class Cluster(AbstractContextManager["Cluster"]):
                     raise
                 broken = True
 
-    def _watched(self, ref: Ref, params: Mapping[str, str], seconds: float) -> Iterator[Manifest]:
+    def _watch_once(
+        self, ref: Ref, params: Mapping[str, str], seconds: float
+    ) -> Iterator[Manifest]:
         params = {**params, "watch": "true", "timeoutSeconds": str(max(1, round(seconds)))}
-        for line in self._session.lines(ref, params, "watch", seconds):
+        for line in self._session.stream_lines(ref, params, "watch", seconds):
             event = json.loads(line)
             manifest = event["object"]
             if event["type"] == "ERROR":
@@ -225,7 +229,7 @@ class Cluster(AbstractContextManager["Cluster"]):
                 raise errors.refused(manifest.get("code", 0), manifest, "watch", ref, self.commands)
             yield _marked_deleted(manifest) if event["type"] == "DELETED" else manifest
 
-    def log(self, pod: Ref, container: str, *, lines: int, previous: bool = False) -> str:
+    def read_log(self, pod: Ref, container: str, *, lines: int, previous: bool = False) -> str:
         """Return the last lines of a container's log; empty if it has none.
 
         Args:
@@ -244,29 +248,33 @@ class Cluster(AbstractContextManager["Cluster"]):
             text = self._session.send("GET", f"{path(pod)}/log", "get", pod, params=params).text
         # the container has restarted since, so try its current log
         if text.startswith(REMOVED_LOG):
-            return self.log(pod, container, lines=lines) if previous else ""
+            return self.read_log(pod, container, lines=lines) if previous else ""
         return text
 
-    def may(self, verb: str, kind: Kind, namespace: str) -> bool:
+    def is_allowed(self, verb: str, kind: Kind, namespace: str) -> bool:
         """Return whether RBAC allows a verb on a kind, or on a subresource such as pods/exec.
 
         Raises:
             ClusterError: The access review fails.
         """
         plural, _, subresource = kind.plural.partition("/")
-        right = {"verb": verb, "group": kind.group, "resource": plural, "namespace": namespace}
-        right |= {"subresource": subresource} if subresource else {}
-        review = REVIEW.manifest(spec={"resourceAttributes": right})
-        answer = self._session.json("create", Ref(REVIEW, ""), body=review)
-        return bool(answer["status"]["allowed"])
+        permission = {"verb": verb, "group": kind.group, "resource": plural, "namespace": namespace}
+        permission |= {"subresource": subresource} if subresource else {}
+        review = REVIEW.build_manifest(spec={"resourceAttributes": permission})
+        response = self._session.request_json("create", Ref(REVIEW, ""), body=review)
+        return bool(response["status"]["allowed"])
 
-    def missing(self, rights: Iterable[Right]) -> Sequence[Right]:
+    def find_missing_permissions(self, rights: Iterable[Right]) -> Sequence[Right]:
         """Return the permissions that the user lacks.
 
         Raises:
             ClusterError: An access review fails.
         """
-        return [right for right in rights if not self.may(right.verb, right.kind, right.namespace)]
+        return [
+            permission
+            for permission in rights
+            if not self.is_allowed(permission.verb, permission.kind, permission.namespace)
+        ]
 
     def version(self) -> tuple[int, int]:
         """Return the API server's version, such as (1, 34).
@@ -274,21 +282,21 @@ class Cluster(AbstractContextManager["Cluster"]):
         Raises:
             ClusterError: The API server does not answer.
         """
-        version = self._session.document("/version", "major")
+        version = self._session.get_discovery_document("/version", "major")
         return int(version["major"].rstrip("+")), int(version["minor"].rstrip("+"))
 
-    def serves(self, kind: Kind) -> bool:
+    def supports_kind(self, kind: Kind) -> bool:
         """Return whether the API server serves a kind, such as one whose CRD may be missing.
 
         Raises:
             ClusterError: The API server does not answer.
         """
         with suppress_codes("cluster.not_found"):
-            served = self._session.document(root(kind), "resources")
-            return any(resource["name"] == kind.plural for resource in served["resources"])
+            discovery = self._session.get_discovery_document(root(kind), "resources")
+            return any(resource["name"] == kind.plural for resource in discovery["resources"])
         return False
 
-    def proxied(self, path: str, *, seconds: float = ANSWER_SECONDS) -> bytes:
+    def proxy_get(self, path: str, *, seconds: float = ANSWER_SECONDS) -> bytes:
         """Fetch a path from a pod or Service through the API server's proxy.
 
         Raises:
@@ -298,9 +306,9 @@ class Cluster(AbstractContextManager["Cluster"]):
 
     def take_warnings(self) -> tuple[str, ...]:
         """Return the API server's new warnings since the last call, without duplicates."""
-        taken = tuple(dict.fromkeys(self._session.warnings))
+        messages = tuple(dict.fromkeys(self._session.warnings))
         self._session.warnings.clear()
-        return taken
+        return messages
 
 
 @contextmanager
@@ -385,8 +393,8 @@ def secret_of(stateful_set: Manifest) -> str | None:
 def is_gone(manifest: Manifest) -> bool:
     """Return whether an object from a watch is deleted."""
     meta = manifest["metadata"]
-    at_once = meta.get("deletionGracePeriodSeconds") == 0
-    return at_once and "deletionTimestamp" in meta and not meta.get("finalizers")
+    is_immediate = meta.get("deletionGracePeriodSeconds") == 0
+    return is_immediate and "deletionTimestamp" in meta and not meta.get("finalizers")
 
 
 def _marked_deleted(manifest: Manifest) -> Manifest:

@@ -105,19 +105,19 @@ def can_i(verb: str, kind: Kind, namespace: str, commands: Commands) -> str:
 
 
 def _forbidden(message: str, verb: str, what: Ref | str, commands: Commands) -> ClusterError:
-    do = f"list your permissions:\n  {commands.kubectl('auth', 'can-i', '--list')}"
+    advice = f"list your permissions:\n  {commands.kubectl('auth', 'can-i', '--list')}"
     if isinstance(what, Ref):
-        do = can_i(verb, what.kind, what.namespace, commands)
+        advice = can_i(verb, what.kind, what.namespace, commands)
     return ClusterError(
-        "cluster.forbidden", f"you do not have permission to {verb} {what}", why=message, do=do
+        "cluster.forbidden", f"you do not have permission to {verb} {what}", why=message, do=advice
     )
 
 
 def _not_found(
-    answer: Mapping[str, Any], what: Ref | str, message: str, commands: Commands
+    body: Mapping[str, Any], what: Ref | str, message: str, commands: Commands
 ) -> ClusterError:
-    missing = answer.get("details") or {}
-    if missing.get("kind") == "namespaces" and isinstance(what, Ref) and what.namespace:
+    details = body.get("details") or {}
+    if details.get("kind") == "namespaces" and isinstance(what, Ref) and what.namespace:
         create = commands.kubectl("create", "namespace", what.namespace, namespace="")
         return ClusterError(
             "cluster.not_found",
@@ -135,13 +135,13 @@ def _not_found(
     )
 
 
-def _conflict(answer: Mapping[str, Any], what: Ref | str, commands: Commands) -> ClusterError:
-    causes = (answer.get("details") or {}).get("causes") or []
+def _conflict(body: Mapping[str, Any], what: Ref | str, commands: Commands) -> ClusterError:
+    causes = (body.get("details") or {}).get("causes") or []
     if not causes:
         return ClusterError(
             "cluster.conflict",
             f"{what} was modified while this command was running",
-            why=str(answer.get("message", "")),
+            why=str(body.get("message", "")),
             do="run the same command again",
         )
     fields = [f"{cause.get('field', '?')} {_owner(cause.get('message', ''))}" for cause in causes]
@@ -167,10 +167,12 @@ def _owner(message: str) -> str:
     return f"by {message.removeprefix('conflict with ').partition(' using ')[0]}"
 
 
-def _causes(answer: Mapping[str, Any]) -> str:
-    causes = (answer.get("details") or {}).get("causes") or []
-    named = ((cause.get("field"), cause.get("message", "")) for cause in causes)
-    return "; ".join(f"{field}: {message}" if field else message for field, message in named)
+def _causes(body: Mapping[str, Any]) -> str:
+    causes = (body.get("details") or {}).get("causes") or []
+    field_messages = ((cause.get("field"), cause.get("message", "")) for cause in causes)
+    return "; ".join(
+        f"{field}: {message}" if field else message for field, message in field_messages
+    )
 
 
 def _cause(error: Exception) -> str:

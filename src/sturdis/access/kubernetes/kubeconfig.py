@@ -63,17 +63,19 @@ def load(context: str | None) -> Selection:
         raise _no_cluster(f"{_configured_path()} does not set a current context")
     if name not in merged["contexts"]:
         raise _unknown_context(name, list(merged["contexts"]))
-    chosen = _entry(merged, "context", name, ContextEntry)
-    cluster = _entry(merged, "cluster", chosen.cluster, ClusterEntry)
+    context_entry = _entry(merged, "context", name, ContextEntry)
+    cluster = _entry(merged, "cluster", context_entry.cluster, ClusterEntry)
     if "://" not in cluster.server:
         cluster = msgspec.structs.replace(cluster, server=f"http://{cluster.server}")
-    user = _entry(merged, "user", chosen.user, UserEntry) if chosen.user else UserEntry()
+    user = (
+        _entry(merged, "user", context_entry.user, UserEntry) if context_entry.user else UserEntry()
+    )
     if user.token and (user.username or user.password):
         raise unusable(
-            f"user {chosen.user} has both a token and a username, but only one is allowed"
+            f"user {context_entry.user} has both a token and a username, but only one is allowed"
         )
     logger.debug("kubeconfig: %s, context %s, server %s", _configured_path(), name, cluster.server)
-    return Selection(name, cluster, user, chosen.namespace)
+    return Selection(name, cluster, user, context_entry.namespace)
 
 
 def choose(context: str | None) -> "SingleConfig":
@@ -133,8 +135,10 @@ def unusable(why: str) -> ClusterError:
 
 
 def _files() -> list[Path]:
-    named = os.environ.get(VARIABLE, "")
-    paths = [Path(part) for part in named.split(os.pathsep) if part] or [Path(USUAL).expanduser()]
+    env_value = os.environ.get(VARIABLE, "")
+    paths = [Path(part) for part in env_value.split(os.pathsep) if part] or [
+        Path(USUAL).expanduser()
+    ]
     return [path for path in paths if _exists(path)]
 
 
@@ -203,13 +207,13 @@ def _normalise(section: Any) -> Any:
     """Drop keys without a value, and the line breaks in base64, as Go's decoder does."""
     if not isinstance(section, dict):
         return section
-    normal = {key: value for key, value in section.items() if value not in (None, "")}
-    for key, value in normal.items():
+    normalized = {key: value for key, value in section.items() if value not in (None, "")}
+    for key, value in normalized.items():
         if key == "exec":
-            normal[key] = _normalise(value)
+            normalized[key] = _normalise(value)
         elif str(key).endswith("-data") and isinstance(value, str):
-            normal[key] = "".join(value.split())
-    return normal
+            normalized[key] = "".join(value.split())
+    return normalized
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -261,14 +265,14 @@ def _no_cluster(why: str) -> ClusterError:
     )
 
 
-def _unknown_context(name: str, known: list[str]) -> ClusterError:
-    close = difflib.get_close_matches(name, known, n=1)
+def _unknown_context(name: str, context_names: list[str]) -> ClusterError:
+    matches = difflib.get_close_matches(name, context_names, n=1)
     listing = "list the contexts:\n  kubectl config get-contexts"
     return ClusterError(
         "cluster.unknown_context",
         f"context {name or repr(name)} does not exist",
-        why=f"the kubeconfig defines {', '.join(known) or 'no contexts'}",
-        do=f"if you meant {close[0]}, pass {shell_command('--context', close[0])}"
-        if close
+        why=f"the kubeconfig defines {', '.join(context_names) or 'no contexts'}",
+        do=f"if you meant {matches[0]}, pass {shell_command('--context', matches[0])}"
+        if matches
         else listing,
     )

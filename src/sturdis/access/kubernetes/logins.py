@@ -87,15 +87,15 @@ def unknown(
         result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
     except ClusterError as error:
         return errors.because(error)
-    known = set(result.out.decode(errors="replace").splitlines())
-    if not known:
+    accepted_hashes = set(result.out.decode(errors="replace").splitlines())
+    if not accepted_hashes:
         return Unseen("cannot list the server's ACL users from inside its container")
-    users = {line.partition(" ")[0] for line in known}  # a sentinel has fewer users
-    in_secret = _logins((secret or {}).get("data") or {})
+    users = {line.partition(" ")[0] for line in accepted_hashes}  # a sentinel has fewer users
+    secret_logins = _logins((secret or {}).get("data") or {})
     return tuple(
         login
-        for login in in_secret
-        if login.user in users and f"{login.user} {login.digest}" not in known
+        for login in secret_logins
+        if login.user in users and f"{login.user} {login.digest}" not in accepted_hashes
     )
 
 
@@ -142,7 +142,7 @@ def learn(
     Raises:
         ClusterError: `cluster.refused`, or the container is not reached.
     """
-    pairs = (word for login in logins for word in (login.user, login.digest))
+    pairs = (arg for login in logins for arg in (login.user, login.digest))
     command = ("sh", "-c", LEARN, "sh", str(port), *pairs)
     result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)
     if result.out.split() != [b"OK"] * len(logins):

@@ -31,7 +31,7 @@ def find(
     cluster: Cluster, pod: Ref, container: str, folder: str = metadata.DATA_FOLDER
 ) -> str | Unseen:
     """Describe the transaction that has no EXEC, or return an empty string if there is none."""
-    command, place = ("sh", "-c", SCRIPT, "sh", folder), ""
+    command, location = ("sh", "-c", SCRIPT, "sh", folder), ""
     # Check twice, because a transaction that is still being written also looks open.
     for _attempt in range(2):
         try:
@@ -40,7 +40,10 @@ def find(
             return errors.because(error)
         if result.err:
             return Unseen(result.err.decode(errors="replace").strip())
-        earlier, place = place, result.out.decode(errors="replace").partition("\n")[0]
-        if place == earlier:
-            return place
+        previous_location, location = (
+            location,
+            result.out.decode(errors="replace").partition("\n")[0],
+        )
+        if location == previous_location:
+            return location
     return ""

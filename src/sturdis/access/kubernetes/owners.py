@@ -25,8 +25,8 @@ def is_ours(manifest: Manifest) -> bool:
 def owners(manifest: Manifest) -> list[str]:
     """Return the other field managers, except those that only write the status."""
     entries = manifest["metadata"].get("managedFields") or ()
-    named = (entry["manager"] for entry in entries if not entry.get("subresource"))
-    return list(dict.fromkeys(name for name in named if name != MANAGER))
+    managers = (entry["manager"] for entry in entries if not entry.get("subresource"))
+    return list(dict.fromkeys(name for name in managers if name != MANAGER))
 
 
 def controller(manifest: Manifest) -> str:

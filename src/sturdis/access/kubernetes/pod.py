@@ -261,7 +261,7 @@ def denied(
     secret = spec.access.password_secret
     if given:
         what = f"the server in {place.pod} rejected the password for the user {STURDIS.name}"
-        do = (
+        advice = (
             f"use the password that the pod was started with, from the key {metadata.STURDIS_KEY} "
             "of its Secret"
         )
@@ -270,22 +270,22 @@ def denied(
             f"the server in {place.pod} requires a password, but the config file does not specify "
             "a Secret"
         )
-        do = "set access.passwordSecret in sturdis.yaml, or pass --password-file FILE"
+        advice = "set access.passwordSecret in sturdis.yaml, or pass --password-file FILE"
     elif not _knows_passwords(pod, place.container):
         what = f"{place.pod} was started without the passwords in secret/{secret}"
-        do = f"restart it with those passwords:\n  {commands.sturdis('apply')}"
+        advice = f"restart it with those passwords:\n  {commands.sturdis('apply')}"
     else:
         what = (
             f"{place.pod} was started with a different password than the one now in secret/{secret}"
         )
         why += f" (user {STURDIS.name}, Secret key {metadata.STURDIS_KEY})"
         delete = commands.kubectl("delete", "pod", place.pod.name)
-        do = (
+        advice = (
             "when a restart is acceptable, delete the pod so that it restarts with the Secret's "
             "password:\n"
             f"  {delete}"
         )
-    return AccessError("access.denied", what, why=why, do=do)
+    return AccessError("access.denied", what, why=why, do=advice)
 
 
 def _knows_passwords(pod: Manifest, container: str) -> bool:
@@ -344,7 +344,7 @@ def log(
     """
     ref = Ref(POD, pod["metadata"]["name"], pod["metadata"]["namespace"])
     with suppress_codes("cluster.forbidden"):
-        return cluster.log(ref, container, lines=lines, previous=previous)
+        return cluster.read_log(ref, container, lines=lines, previous=previous)
     return ""
 
 

@@ -62,8 +62,8 @@ class PortForward(AbstractContextManager["PortForward"]):
         self._listener, self.path, self._folder = _listening()
         self.refusal: ClusterError | None = None
         """Why the last connection failed; None if it was forwarded."""
-        self._end, self._ended = socket.socketpair()
-        self._open: dict[socket.socket, threading.Thread] = {}
+        self._stop_writer, self._stop_reader = socket.socketpair()
+        self._connections: dict[socket.socket, threading.Thread] = {}
         self._thread = threading.Thread(target=self._accept, daemon=True)
         try:
             self._thread.start()
@@ -71,13 +71,13 @@ class PortForward(AbstractContextManager["PortForward"]):
             shutil.rmtree(self._folder, ignore_errors=True)
             raise
 
-    def try_once(self) -> None:
+    def check_access(self) -> None:
         """Open a stream to the pod and close it. This does not show whether the port is open.
 
         Raises:
             ClusterError: The user may not do that, or the pod is not running.
         """
-        with self._stream():
+        with self._open_stream():
             pass
 
     def __exit__(self, *_error: object) -> None:
@@ -85,42 +85,42 @@ class PortForward(AbstractContextManager["PortForward"]):
 
     def close(self) -> None:
         """Close all connections, and stop listening."""
-        self._end.close()
+        self._stop_writer.close()
         self._thread.join()
-        for local, thread in list(self._open.items()):
+        for local, thread in list(self._connections.items()):
             with suppress(OSError):
                 local.shutdown(socket.SHUT_RDWR)
             thread.join(CLOSE_SECONDS)
         self._listener.close()
-        self._ended.close()
+        self._stop_reader.close()
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def _accept(self) -> None:
         with selectors.DefaultSelector() as selector:
             selector.register(self._listener, selectors.EVENT_READ)
-            selector.register(self._ended, selectors.EVENT_READ)
+            selector.register(self._stop_reader, selectors.EVENT_READ)
             while all(key.fileobj is self._listener for key, _events in selector.select()):
                 local, _address = self._listener.accept()
                 thread = threading.Thread(target=self._forward, args=(local,), daemon=True)
-                self._open[local] = thread
+                self._connections[local] = thread
                 thread.start()
 
     def _forward(self, local: socket.socket) -> None:
         try:
-            with self._stream() as stream:
+            with self._open_stream() as stream:
                 why = _tls_in_tls(stream) or _Pump(stream, local).run()
-            self.refusal = self._not_forwarded(why) if why else None
+            self.refusal = self._forwarding_error(why) if why else None
         except ClusterError as error:
             self.refusal = error
         finally:
             local.close()  # after `refusal` is set, which the other side then reads
-            self._open.pop(local, None)
+            self._connections.pop(local, None)
 
-    def _stream(self) -> AbstractContextManager[Stream]:
+    def _open_stream(self) -> AbstractContextManager[Stream]:
         ports = [("ports", str(self._port))]
         return streams.open_stream(self._cluster, self._pod, "portforward", ports)
 
-    def _not_forwarded(self, why: str) -> ClusterError:
+    def _forwarding_error(self, why: str) -> ClusterError:
         return ClusterError(
             "cluster.refused",
             f"cannot reach port {self._port} of {self._pod.name}",
@@ -239,8 +239,8 @@ class _Pump:
                 return
 
     def _decode(self, data: bytes) -> None:
-        messages, answer, ended = self._stream.decode(data)
-        self._to_pod += answer
+        messages, reply, ended = self._stream.decode(data)
+        self._to_pod += reply
         self._finished |= ended
         for channel, payload in messages:
             skipped = self._skip.get(channel, 0)

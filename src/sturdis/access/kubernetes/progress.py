@@ -27,9 +27,9 @@ class Progress(Struct, frozen=True):
     troubles: tuple[Trouble, ...]
     """The problems that keep it from becoming ready."""
 
-    def overdue(self, code: str, what: str, do: str) -> ClusterError:
+    def timeout_error(self, code: str, what: str, do: str) -> ClusterError:
         """Return the timeout error. The advice is the first problem's, or `do` if there is none."""
-        why = "\n".join(f"{trouble.what}: {trouble.why}" for trouble in self.troubles)
+        why = "\n".join(f"{problem.what}: {problem.why}" for problem in self.troubles)
         do = self.troubles[0].do if self.troubles else do
         return ClusterError(code, what, why=why or self.stage, do=do)
 
@@ -40,14 +40,14 @@ class TroubleTimer:
     def __init__(self) -> None:
         self._since: dict[str, float] = {}
 
-    def lasting(self, troubles: Sequence[Trouble], seconds: float) -> tuple[Trouble, ...]:
+    def filter_persistent(self, troubles: Sequence[Trouble], seconds: float) -> tuple[Trouble, ...]:
         """Return the problems that have lasted `PATIENCE_SECONDS`; `seconds` is the time now."""
-        keys = {trouble.about for trouble in troubles}
+        keys = {problem.about for problem in troubles}
         self._since = {key: self._since.get(key, seconds) for key in keys}
         return tuple(
-            trouble
-            for trouble in troubles
-            if seconds - self._since[trouble.about] >= PATIENCE_SECONDS
+            problem
+            for problem in troubles
+            if seconds - self._since[problem.about] >= PATIENCE_SECONDS
         )
 
 

@@ -35,12 +35,12 @@ RIGHTS_SHOWN = 8
 def refuse_old(version: tuple[int, int]) -> None:
     """Raise `cluster.too_old` for an API server that would drop fields."""
     if version < OLDEST:
-        wanted = ".".join(map(str, OLDEST))
+        min_version = ".".join(map(str, OLDEST))
         raise ClusterError(
             "cluster.too_old",
             f"Kubernetes {version[0]}.{version[1]} is too old",
             why="it would ignore persistentVolumeClaimRetentionPolicy, which protects the data",
-            do=f"upgrade the cluster to {wanted} or newer",
+            do=f"upgrade the cluster to {min_version} or newer",
         )
 
 

@@ -77,7 +77,7 @@ class Session:
             self._http.close()
 
     @contextmanager
-    def _request(self) -> Iterator[None]:
+    def _track_request(self) -> Iterator[None]:
         """Keep the connections open during the block; after `close`, the last block closes them.
 
         If a socket were closed while a thread uses it, its descriptor could be reused for another
@@ -110,7 +110,7 @@ class Session:
             ClusterError: The connections were closed.
             httpx2.HTTPError: The API server cannot be reached, or the connection broke.
         """
-        with self._request(), self._http.stream("GET", where, **request) as response:
+        with self._track_request(), self._http.stream("GET", where, **request) as response:
             sock = response.extensions["network_stream"].get_extra_info("socket")
             with self._lock:
                 self._streams.add(sock)
@@ -123,7 +123,7 @@ class Session:
                 with self._lock:
                     self._streams.discard(sock)
 
-    def json(
+    def request_json(
         self,
         verb: str,
         ref: Ref,
@@ -152,26 +152,26 @@ class Session:
         response = self.send(
             method, path(ref), verb, named or ref, params=params, content=content, headers=headers
         )
-        return self._object(response, "kind")
+        return self._parse_object(response, "kind")
 
-    def document(self, where: str, key: str) -> Manifest:
+    def get_discovery_document(self, where: str, key: str) -> Manifest:
         """Return a discovery document, such as /version, which must contain `key`.
 
         Raises:
             ClusterError: It is refused, or not answered.
         """
-        return self._object(self.send("GET", where, "get", where), key)
+        return self._parse_object(self.send("GET", where, "get", where), key)
 
-    def _object(self, response: httpx2.Response, key: str) -> Manifest:
+    def _parse_object(self, response: httpx2.Response, key: str) -> Manifest:
         try:
-            answer = response.json()
+            payload = response.json()
         except ValueError as error:
-            raise self._no_api(response) from error
-        if not isinstance(answer, dict) or key not in answer:
-            raise self._no_api(response)
-        return answer
+            raise self._not_api_server_error(response) from error
+        if not isinstance(payload, dict) or key not in payload:
+            raise self._not_api_server_error(response)
+        return payload
 
-    def _no_api(self, response: httpx2.Response) -> ClusterError:
+    def _not_api_server_error(self, response: httpx2.Response) -> ClusterError:
         """Build the error for a non-Kubernetes response, such as a proxy's login page."""
         kind = response.headers.get("Content-Type", "no content type")
         return ClusterError(
@@ -198,25 +198,25 @@ class Session:
         Raises:
             ClusterError: It is refused, or not answered.
         """
-        until = time.monotonic() + BUSY_SECONDS
+        deadline = time.monotonic() + BUSY_SECONDS
         while True:
             try:
-                with self._request():
+                with self._track_request():
                     response = self._http.request(method, where, **request)
             except httpx2.HTTPError as error:
-                raise self._broken(error) from error
+                raise self._transport_error(error) from error
             except (OSError, ValueError) as error:  # SSL_CERT_FILE, or a host that IDNA refuses
                 raise errors.unreachable(self.server, error, self.commands) from error
-            if (seconds := errors.retry_after(response, until)) is None:
+            if (seconds := errors.retry_after(response, deadline)) is None:
                 break
             logger.debug("retrying in %ds, as the API server asks", seconds)
             self._closed.wait(seconds)
         self.warnings += map(_warning, response.headers.get_list("Warning"))
         if response.is_error:
-            raise self._refused(response, verb, what)
+            raise self._rejected_error(response, verb, what)
         return response
 
-    def lines(
+    def stream_lines(
         self, ref: Ref, params: Mapping[str, str], verb: str, seconds: float
     ) -> Iterator[str]:
         """Yield the lines of a streaming response, such as a watch, that lasts `seconds`.
@@ -225,37 +225,39 @@ class Session:
             ClusterError: It is refused, or breaks off.
         """
         limit = httpx2.Timeout(seconds + ANSWER_SECONDS, connect=CONNECT_SECONDS)
-        until = time.monotonic() + BUSY_SECONDS
+        deadline = time.monotonic() + BUSY_SECONDS
         try:
             while True:
                 with self.stream(path(ref), params=params, timeout=limit) as response:
-                    if (pause := errors.retry_after(response, until)) is None:
-                        yield from self._lines(response, verb, ref)
+                    if (pause := errors.retry_after(response, deadline)) is None:
+                        yield from self._iter_response_lines(response, verb, ref)
                         return
                 logger.debug("retrying in %ds, as the API server asks", pause)
                 self._closed.wait(pause)
         except httpx2.HTTPError as error:
-            raise self._broken(error) from error
+            raise self._transport_error(error) from error
 
-    def _lines(self, response: httpx2.Response, verb: str, ref: Ref) -> Iterator[str]:
+    def _iter_response_lines(self, response: httpx2.Response, verb: str, ref: Ref) -> Iterator[str]:
         if response.is_error:
             response.read()
-            raise self._refused(response, verb, ref)
+            raise self._rejected_error(response, verb, ref)
         if not response.headers.get("Content-Type", "").startswith(JSON):
-            raise self._no_api(response)
+            raise self._not_api_server_error(response)
         yield from response.iter_lines()
 
-    def _broken(self, error: httpx2.HTTPError) -> ClusterError:
+    def _transport_error(self, error: httpx2.HTTPError) -> ClusterError:
         if isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout):
             return errors.unreachable(self.server, error, self.commands)
         return errors.lost(self.server, error)
 
-    def _refused(self, response: httpx2.Response, verb: str, what: Ref | str) -> ClusterError:
+    def _rejected_error(
+        self, response: httpx2.Response, verb: str, what: Ref | str
+    ) -> ClusterError:
         try:
-            answer = response.json()
+            payload = response.json()
         except ValueError:
-            answer = {}
-        status = answer if isinstance(answer, dict) else {}
+            payload = {}
+        status = payload if isinstance(payload, dict) else {}
         return errors.refused(response.status_code, status, verb, what, self.commands)
 
 
@@ -266,19 +268,22 @@ def root(kind: Kind) -> str:
 
 def path(ref: Ref) -> str:
     """Return the API path of an object, or of its collection if `ref` has no name."""
-    within = f"/namespaces/{ref.namespace}" if ref.namespace and ref.kind.namespaced else ""
+    namespace_path = f"/namespaces/{ref.namespace}" if ref.namespace and ref.kind.namespaced else ""
     name = f"/{ref.name}" if ref.name else ""
-    return f"{root(ref.kind)}{within}/{ref.kind.plural}{name}"
+    return f"{root(ref.kind)}{namespace_path}/{ref.kind.plural}{name}"
 
 
 def selecting(labels: Mapping[str, str] | None, fields: Mapping[str, str] | None) -> dict[str, str]:
     """Return the label and field selector parameters of a list or watch."""
 
-    def joined(table: Mapping[str, str]) -> str:
+    def format_selector(table: Mapping[str, str]) -> str:
         return ",".join(f"{key}={value}" for key, value in table.items())
 
-    chosen = {"labelSelector": joined(labels or {}), "fieldSelector": joined(fields or {})}
-    return {key: value for key, value in chosen.items() if value}
+    selectors = {
+        "labelSelector": format_selector(labels or {}),
+        "fieldSelector": format_selector(fields or {}),
+    }
+    return {key: value for key, value in selectors.items() if value}
 
 
 def _warning(header: str) -> str:

@@ -61,11 +61,11 @@ class Stream:
         Returns:
             The messages, each with its channel; bytes to send back; whether the stream has ended.
         """
-        messages, answer, ended = [], b"", not data
+        messages, reply, ended = [], b"", not data
         self._frames.receive_data(data or None)
         for event in self._frames.events():
             if isinstance(event, Ping):
-                answer += self._frames.send(event.response())
+                reply += self._frames.send(event.response())
             elif isinstance(event, CloseConnection):
                 ended = True
             elif isinstance(event, Message):
@@ -74,7 +74,7 @@ class Stream:
                     messages.append((self._part[0], self._part[1:]))
                 if event.message_finished:
                     self._part = b""
-        return messages, answer, ended
+        return messages, reply, ended
 
 
 @contextmanager
@@ -95,8 +95,8 @@ def open_stream(
             timeout=HANDSHAKE_SECONDS,
         ) as response:
             if response.status_code != HTTPStatus.SWITCHING_PROTOCOLS:
-                answer = _parsed(response.read())
-                raise errors.refused(response.status_code, answer, "get", where, cluster.commands)
+                reply = _parsed(response.read())
+                raise errors.refused(response.status_code, reply, "get", where, cluster.commands)
             yield Stream(response.extensions["network_stream"], Connection(ConnectionType.CLIENT))
     except httpx2.TransportError as error:
         raise errors.unreachable(cluster.server, error, cluster.commands) from error
@@ -114,10 +114,10 @@ def _handshake() -> dict[str, str]:
 
 def _parsed(body: bytes) -> dict[str, object]:
     try:
-        answer = json.loads(body)
+        reply = json.loads(body)
     except ValueError:
         return {"message": body.decode(errors="replace").strip()}
-    return answer if isinstance(answer, dict) else {"message": str(answer)}
+    return reply if isinstance(reply, dict) else {"message": str(reply)}
 
 
 STDOUT, STDERR, ENDING = 1, 2, 3
@@ -161,7 +161,7 @@ def run_program(
     Raises:
         ClusterError: The user may not do that, the container is not running, or time ran out.
     """
-    params = [("command", word) for word in command]
+    params = [("command", arg) for arg in command]
     params += [("container", container), ("stdout", "true"), ("stderr", "true")]
     if line is not None:
         params.append(("stdin", "true"))
@@ -178,8 +178,8 @@ def run_program(
                     stream.network.write(unsent, timeout=remaining)
                     unsent = b""
                 received = stream.network.read(READ_BYTES, timeout=remaining)
-                messages, answer, ended = stream.decode(received)
-                stream.network.write(answer, timeout=remaining)
+                messages, reply, ended = stream.decode(received)
+                stream.network.write(reply, timeout=remaining)
             except (httpcore2.NetworkError, httpcore2.TimeoutException) as error:
                 raise errors.lost(cluster.server, error) from error
             for channel, data in messages:
@@ -213,13 +213,13 @@ def exit_status(ending: bytes, because: Callable[[str], ClusterError]) -> int:
 
 def exec_failed(commands: Commands, pod: Ref, container: str, why: str) -> ClusterError:
     """Build the error for a command that could not be run in a container."""
-    same = ("exec", pod.name, "-c", container, "--", "true")
+    exec_args = ("exec", pod.name, "-c", container, "--", "true")
     return ClusterError(
         "cluster.refused",
         f"cannot run a command in container {container} of {pod.name}",
         why=why,
         do="check whether kubectl can run a command there:\n"
-        f"  {commands.kubectl(*same, namespace=pod.namespace)}",
+        f"  {commands.kubectl(*exec_args, namespace=pod.namespace)}",
     )
 
 
@@ -257,7 +257,7 @@ def attach_program(
     """
     options = {"container": container, "stdin": "true", "stdout": "true"}
     options["tty" if terminal else "stderr"] = "true"
-    params = [*(("command", word) for word in command), *options.items()]
+    params = [*(("command", arg) for arg in command), *options.items()]
     with open_stream(cluster, pod, "exec", params) as stream:
         program = _AttachedProgram(stream, given, wrote, last)
         try:
@@ -320,10 +320,10 @@ class _AttachedProgram:
 
     def _receive(self) -> bool:
         """Receive output and pass it on. Return whether the stream ended."""
-        arrived = self._stream.network.read(READ_BYTES, timeout=HANDSHAKE_SECONDS)
-        messages, answer, ended = self._stream.decode(arrived)
-        if answer:
-            self._write(answer)
+        received = self._stream.network.read(READ_BYTES, timeout=HANDSHAKE_SECONDS)
+        messages, reply, ended = self._stream.decode(received)
+        if reply:
+            self._write(reply)
         for channel, data in messages:
             if channel == ENDING:
                 self.ending += data

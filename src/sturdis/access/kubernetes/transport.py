@@ -85,7 +85,7 @@ class Transport(httpx2.BaseTransport):
         try:
             # The query is not logged, because for `exec` it contains the command line.
             with TimedRequest(logger, request.method, request.url.path) as timed:
-                response = self._pool(credentials.certificate).handle_request(signed)
+                response = self._get_pool(credentials.certificate).handle_request(signed)
                 timed.result = response.status_code
                 return response
         except (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.ProxyError) as error:
@@ -94,7 +94,7 @@ class Transport(httpx2.BaseTransport):
             route = f"{self._cluster.server} through the proxy {self._proxy.url}"
             raise errors.unreachable(route, error, self._commands) from error
 
-    def _pool(self, certificate: bytes) -> httpx2.HTTPTransport:
+    def _get_pool(self, certificate: bytes) -> httpx2.HTTPTransport:
         with self._lock:
             if certificate not in self._pools:
                 context = _tls_context(self._cluster, certificate)

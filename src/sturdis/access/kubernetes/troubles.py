@@ -139,16 +139,16 @@ def log_meaning(log: str) -> LogMeaning | None:
     script_errors = list(OURS.finditer(log))
     if script_errors:
         message = log[script_errors[-1].start() :]
-        why, do = WHY.search(message), DO.search(message)
+        why, advice = WHY.search(message), DO.search(message)
         what = script_errors[-1]["what"]
         return LogMeaning(
             f"{what}: {why['text']}" if why else what,
-            _logged_advice(do["text"])
-            if do
+            _logged_advice(advice["text"])
+            if advice
             else f"check the deployment for details:\n  {sturdis()} verify",
             is_complete=True,
         )
-    return next((meaning for line, meaning in KNOWN_LINES if re.search(line, log)), None)
+    return next((diagnosis for line, diagnosis in KNOWN_LINES if re.search(line, log)), None)
 
 
 def _logged_advice(text: str) -> str:
@@ -252,8 +252,8 @@ def latest(
 
 
 def _event_time(event: Manifest) -> str:
-    moment = event.get("lastTimestamp") or event.get("eventTime")
-    return str(moment or event["metadata"].get("creationTimestamp") or "")
+    timestamp = event.get("lastTimestamp") or event.get("eventTime")
+    return str(timestamp or event["metadata"].get("creationTimestamp") or "")
 
 
 def _not_created(state: DeploymentState, commands: Commands) -> Iterator[Trouble]:
@@ -379,7 +379,8 @@ def _scheduling_troubles(
 
 def _scheduling_advice(message: str, commands: Commands) -> str:
     top, get, describe = (
-        commands.kubectl(verb, "nodes", namespace="") for verb in ("top", "get", "describe")
+        commands.kubectl(subcommand, "nodes", namespace="")
+        for subcommand in ("top", "get", "describe")
     )
     if "Insufficient memory" in message:
         return (
@@ -407,15 +408,15 @@ def _volume_troubles(
     event = latest(state, pod, "FailedAttachVolume", "FailedMount", "FailedCreatePodSandBox")
     if not is_waiting or event is None:
         return
-    do = f"inspect the pod:\n  {commands.kubectl('describe', 'pod', pod['metadata']['name'])}"
+    advice = f"inspect the pod:\n  {commands.kubectl('describe', 'pod', pod['metadata']['name'])}"
     if "Multi-Attach" in event["message"]:
         attached = commands.kubectl("get", "volumeattachments", namespace="")
-        do = (
+        advice = (
             "check whether the volume is still attached to the previous pod's node:\n"
             f"  {attached}\n"
             "If that node is powered off, add the out-of-service taint to it"
         )
-    yield Trouble("volumes", "the pod's volumes or network are not ready", event["message"], do)
+    yield Trouble("volumes", "the pod's volumes or network are not ready", event["message"], advice)
 
 
 def _restore_troubles(
@@ -452,11 +453,11 @@ def stopped_archiver(state: DeploymentState, commands: Commands) -> Trouble | No
     if cause is None:
         return None
     if cause.about.startswith("image"):
-        do = (
+        advice = (
             "check tools.image in sturdis.yaml, push that image, or add the registry's "
             "credentials to pod.pullSecrets"
         )
-        return replace(cause, do=do)
+        return replace(cause, do=advice)
     if "secret" in cause.why.lower():
         secrets = commands.kubectl("get", "secret")
         return replace(
@@ -492,8 +493,8 @@ def _container_troubles(
             message,
             _container_advice(message, commands),
         )
-    elif ended := _last_termination(status):
-        yield _crash(state, pod, status, ended, commands)
+    elif termination := _last_termination(status):
+        yield _crash(state, pod, status, termination, commands)
     elif status.get("started") and not status.get("ready"):
         yield from _unhealthy(state, pod, name, commands)
 
@@ -525,31 +526,39 @@ def _last_termination(status: Manifest) -> Manifest:
 
 
 def _crash(
-    state: DeploymentState, pod: Manifest, status: Manifest, ended: Manifest, commands: Commands
+    state: DeploymentState,
+    pod: Manifest,
+    status: Manifest,
+    termination: Manifest,
+    commands: Commands,
 ) -> Trouble:
-    name, code = status["name"], ended.get("exitCode", "?")
-    times = f" ({counted(status.get('restartCount', 0), 'restart')} so far)"
+    name, code = status["name"], termination.get("exitCode", "?")
+    restart_note = f" ({counted(status.get('restartCount', 0), 'restart')} so far)"
     log = state.logs.get(name, "")
-    if ended.get("reason") == "OOMKilled":
+    if termination.get("reason") == "OOMKilled":
         return Trouble(
             f"memory {name}",
-            f"container {name} was killed because it ran out of memory{times}",
+            f"container {name} was killed because it ran out of memory{restart_note}",
             "the container reached its memory limit (OOMKilled)",
             "increase memory.limit in sturdis.yaml, or lower memory.maxmemory",
         )
-    meaning = log_meaning(log)
+    diagnosis = log_meaning(log)
     lines = "\n".join(log.strip().splitlines()[-LINES_SHOWN:])
-    what = f"container {name} exited with code {code}{times}"
-    if meaning is not None:
-        why = f"{meaning.why}\n{lines}" if lines and not meaning.is_complete else meaning.why
-        do = meaning.do
-        if BAD_END.search(lines) and not meaning.is_complete and not workload.has_start_script(pod):
-            do = f"{AUTOMATIC_REPAIR}\nOtherwise, {do}"
-        return Trouble(f"crash {name}", what, why, do)
+    what = f"container {name} exited with code {code}{restart_note}"
+    if diagnosis is not None:
+        why = f"{diagnosis.why}\n{lines}" if lines and not diagnosis.is_complete else diagnosis.why
+        advice = diagnosis.do
+        if (
+            BAD_END.search(lines)
+            and not diagnosis.is_complete
+            and not workload.has_start_script(pod)
+        ):
+            advice = f"{AUTOMATIC_REPAIR}\nOtherwise, {advice}"
+        return Trouble(f"crash {name}", what, why, advice)
     if code == KILLED:
         lines = lines or "the container was killed by a failed probe, or the node ran out of memory"
     return Trouble(
-        f"crash {name}", what, lines or ended.get("reason", "the container's log is empty"),
+        f"crash {name}", what, lines or termination.get("reason", "the container's log is empty"),
         "read the log of the crashed container:\n  "
         + commands.kubectl("logs", pod["metadata"]["name"], "-c", name, "--previous"),
     )  # fmt: skip

@@ -50,7 +50,9 @@ def wait(
         if is_done(state):
             return state
         progress = Progress(time.monotonic() - start, *explain(state))
-        waiting(replace(progress, troubles=timer.lasting(progress.troubles, progress.seconds)))
+        waiting(
+            replace(progress, troubles=timer.filter_persistent(progress.troubles, progress.seconds))
+        )
     return progress
 
 
@@ -61,8 +63,8 @@ def archiver_pod(cluster: Cluster, spec: Spec) -> Manifest | None:
         ClusterError: The user may not list pods, or the API server does not answer.
     """
     pods = cluster.list(POD, spec.namespace, labels=archive.selector(spec))
-    staying = (pod for pod in pods if not pod["metadata"].get("deletionTimestamp"))
-    return max(staying, key=lambda pod: str(pod["metadata"]["creationTimestamp"]), default=None)
+    active_pods = (pod for pod in pods if not pod["metadata"].get("deletionTimestamp"))
+    return max(active_pods, key=lambda pod: str(pod["metadata"]["creationTimestamp"]), default=None)
 
 
 @dataclass
@@ -81,14 +83,14 @@ class DeploymentWatch:
     _logs: dict[str, tuple[str, str]] = field(default_factory=dict, init=False)
     """By container name, the ID and last log lines of its latest terminated run."""
 
-    def scenes(self) -> Iterator[DeploymentState]:
+    def watch_states(self) -> Iterator[DeploymentState]:
         """Yield the state on every change, and at least once a second, until the timeout.
 
         Raises:
             ClusterError: The user may not watch the set or its pod, or the connection broke.
         """
         refs = [Ref(STATEFUL_SET, self.spec.name, self.spec.namespace)]
-        for number in self._numbers():
+        for number in self._get_pod_ordinals():
             refs.append(Ref(POD, metadata.pod_name(self.spec, number), self.spec.namespace))
             refs.append(Ref(CLAIM, metadata.claim_name(self.spec, number), self.spec.namespace))
         for ref in (*refs, Ref(EVENT, "", self.spec.namespace)):
@@ -99,19 +101,19 @@ class DeploymentWatch:
             if (manifest := self.cluster.get(ref)) is not None
         }
         try:
-            yield from self._gathered(live)
+            yield from self._iter_states(live)
         finally:
             self._stopped.set()
 
-    def _numbers(self) -> Sequence[int]:
+    def _get_pod_ordinals(self) -> Sequence[int]:
         return metadata.pod_numbers(self.spec) if self.member is None else (self.member,)
 
     def _watch(self, ref: Ref) -> None:
-        watched = self.cluster.watch(
+        updates = self.cluster.watch(
             ref.kind, ref.namespace, name=ref.name or None, seconds=self.seconds
         )
         try:
-            for item in watched:
+            for item in updates:
                 if self._stopped.is_set():
                     return
                 self._changes.put({"kind": ref.kind.kind} | item)
@@ -119,11 +121,11 @@ class DeploymentWatch:
             if ref.kind in {STATEFUL_SET, POD}:  # other kinds are only used for diagnostics
                 self._changes.put(error)
 
-    def _gathered(self, live: dict[tuple[str, str], Manifest]) -> Iterator[DeploymentState]:
+    def _iter_states(self, live: dict[tuple[str, str], Manifest]) -> Iterator[DeploymentState]:
         events: dict[str, Manifest] = {}
         end = time.monotonic() + self.seconds
-        while (left := end - time.monotonic()) > 0:
-            for item in self._batch(min(left, TICK_SECONDS)):
+        while (remaining := end - time.monotonic()) > 0:
+            for item in self._drain_changes(min(remaining, TICK_SECONDS)):
                 if isinstance(item, ClusterError):
                     raise item
                 if item["kind"] == EVENT.kind:
@@ -132,14 +134,14 @@ class DeploymentWatch:
                     live.pop((item["kind"], item["metadata"]["name"]), None)
                 else:
                     live[item["kind"], item["metadata"]["name"]] = item
-            yield self._state(live, tuple(events.values()))
+            yield self._build_state(live, tuple(events.values()))
 
-    def _state(
+    def _build_state(
         self, live: Mapping[tuple[str, str], Manifest], events: Sequence[Manifest]
     ) -> DeploymentState:
         """Build the deployment state for the highest-numbered pod that is not serving yet."""
         state = DeploymentState()
-        for number in reversed(self._numbers()):
+        for number in reversed(self._get_pod_ordinals()):
             state = DeploymentState(
                 live.get((STATEFUL_SET.kind, self.spec.name)),
                 live.get((POD.kind, metadata.pod_name(self.spec, number))),
@@ -153,7 +155,7 @@ class DeploymentWatch:
                 state = replace(state, archiver=archiver_pod(self.cluster, self.spec))
         return replace(state, logs=self._read_logs(state.pod))
 
-    def _batch(self, seconds: float) -> Iterator[Manifest | ClusterError]:
+    def _drain_changes(self, seconds: float) -> Iterator[Manifest | ClusterError]:
         """Wait for a change, and yield all that have arrived by then."""
         with contextlib.suppress(queue.Empty):
             yield self._changes.get(timeout=seconds)
@@ -164,11 +166,11 @@ class DeploymentWatch:
         for status in () if pod is None else container_statuses(pod):
             state, last = status.get("state") or {}, status.get("lastState") or {}
             current, previous = state.get("terminated"), last.get("terminated")
-            ended = current or previous
+            termination = current or previous
             cached_id = self._logs.get(status["name"], ("", ""))[0]
-            if pod is not None and ended and ended.get("containerID", "?") != cached_id:
+            if pod is not None and termination and termination.get("containerID", "?") != cached_id:
                 self._logs[status["name"]] = (
-                    ended.get("containerID", "?"),
+                    termination.get("containerID", "?"),
                     kubernetes_pod.log(self.cluster, pod, status["name"], previous=not current),
                 )
         return {name: text for name, (_run, text) in self._logs.items()}

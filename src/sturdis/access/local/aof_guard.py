@@ -92,12 +92,12 @@ def read_manifest(folder: Path, parts: Path) -> Manifest | None:
         return manifest
     names = {name for name in names_in(parts) if not name.startswith("temp-")}
     if not all(_of_an_unfinished_start(parts / name) for name in names):
-        do = (
+        advice = (
             "copy the data while the server is stopped, and rename the manifest in the copy:\n"
             f"  {{}}\n"
             f"{guard.START_AGAIN}"
         )
-        guard.refuse_other_name(str(parts), names, do)
+        guard.refuse_other_name(str(parts), names, advice)
         raise guard.missing_manifest(str(parts), names)
     if folder.is_dir():
         forms.refuse_other_forms(survey(folder))
@@ -116,10 +116,10 @@ def _facts(path: Path, *, may_be_first: bool) -> FileFacts:
     return FileFacts(0 if is_empty else stat.st_size, stat.st_mtime_ns)
 
 
-def _require_base(parts: Path, manifest: Manifest, server: Server) -> None:
+def _require_base(aof_dir: Path, manifest: Manifest, server: Server) -> None:
     if manifest.base is None:
         return
-    path = parts / os.fsdecode(manifest.base.name)
+    path = aof_dir / os.fsdecode(manifest.base.name)
     base = servers.format_of(read_head(path))
     if base is None and path.suffix == ".rdb":
         raise guard.lost_base(str(path))
@@ -127,10 +127,10 @@ def _require_base(parts: Path, manifest: Manifest, server: Server) -> None:
         verdict = verify_rdb(path)
         if verdict.format != base:  # no server would load it
             raise guard.lost_base(str(path), verdict.problem)
-    servers.refuse_unreadable_base(server, base, str(parts))
+    servers.refuse_unreadable_base(server, base, str(aof_dir))
 
 
-def _refuse_foreign_commands(parts: Path, manifest: Manifest) -> None:
+def _refuse_foreign_commands(aof_dir: Path, manifest: Manifest) -> None:
     """Scan the base file for dangerous commands, in a folder that this user has not run before.
 
     Such a folder is untrusted, and a server executes any commands that follow the RDB preamble,
@@ -138,15 +138,15 @@ def _refuse_foreign_commands(parts: Path, manifest: Manifest) -> None:
     """
     if manifest.base is None:
         return
-    path = parts / os.fsdecode(manifest.base.name)
+    path = aof_dir / os.fsdecode(manifest.base.name)
     start = 0
     if servers.format_of(read_head(path)) is not None:
         verdict = verify_rdb(path, by_records=True)
         if not verdict.intact:
             raise guard.lost_base(str(path), verdict.problem)
         start = verdict.end
-    scanned = scan.scan(chunks(path, start)).behind(start)
-    decide_cut(path, scanned, last=not manifest.increments)
+    scan_result = scan.scan(chunks(path, start)).behind(start)
+    decide_cut(path, scan_result, last=not manifest.increments)
 
 
 def find_cut(parts: Path, manifest: Manifest) -> CutTail | None:
@@ -170,7 +170,7 @@ def decide_cut(path: Path, found: Scan, *, last: bool) -> CutTail | None:
         DataError: As `guard.decide`.
     """
     torn = 0
-    if found.excess > guard.MAX_CUT and found.tail is not Tail.CORRUPT:
+    if found.tail_size > guard.MAX_CUT and found.tail is not Tail.CORRUPT:
         torn = scan.torn_bytes(chunks(path, found.safe_end))
     return guard.decide(str(path), found, last=last, torn=torn)
 
@@ -256,9 +256,9 @@ def _keep(content: bytes, cut_folder: Path, name: str) -> Path:
             return path
         number += 1
         path = cut_folder / f"{name}-{number}"
-    unfinished = cut_folder / f"{name}.new"
-    local_files.write_durably(unfinished, content, private=True)
-    unfinished.replace(path)
+    temp_path = cut_folder / f"{name}.new"
+    local_files.write_durably(temp_path, content, private=True)
+    temp_path.replace(path)
     for folder in (cut_folder, cut_folder.parent):
         local_files.sync_folder(folder)
     return path

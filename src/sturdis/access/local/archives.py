@@ -66,25 +66,25 @@ def of_running_up(target: str | None = None) -> str:
         ArchiveError: `archive.none`.
     """
     try:
-        up = running.resolve(target).running
+        local_server = running.resolve(target).running
     except TargetError as error:
         if error.code != "target.none":
             raise
         raise _no_store(
             "the location can only be detected for a local server, and none is running"
         ) from error
-    if up is None:
+    if local_server is None:
         raise _no_store("the location can only be detected for a server that Sturdis runs locally")
-    if up.archive:
-        return up.archive
-    if earlier := recall(Path(up.at.data)):
-        return earlier.store
+    if local_server.archive:
+        return local_server.archive
+    if record := recall(Path(local_server.at.data)):
+        return record.store
     raise _no_store("the local server was started without --archive")
 
 
 def _no_store(why: str) -> ArchiveError:
-    do = "pass the location that `archive run` writes to: a directory, or s3://BUCKET/PREFIX"
-    return ArchiveError("archive.none", "no backup location given", why=why, do=do)
+    advice = "pass the location that `archive run` writes to: a directory, or s3://BUCKET/PREFIX"
+    return ArchiveError("archive.none", "no backup location given", why=why, do=advice)
 
 
 def keys_of_running_up(target: str | None = None) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -93,5 +93,5 @@ def keys_of_running_up(target: str | None = None) -> tuple[tuple[str, ...], tupl
     Raises:
         TargetError: `target.none` or `target.ambiguous`.
     """
-    up = running.resolve(target).running
-    return (up.key_files, up.recipients) if up else ((), ())
+    local_server = running.resolve(target).running
+    return (local_server.key_files, local_server.recipients) if local_server else ((), ())

@@ -101,8 +101,8 @@ class DataFolder:
         """
         with refusing(self.path):
             self.conf.unlink(missing_ok=True)
-            opened = os.open(self.conf, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-            with os.fdopen(opened, "wb") as file:
+            fd = os.open(self.conf, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            with os.fdopen(fd, "wb") as file:
                 file.write(text.encode(errors="surrogateescape"))
 
     def replace_conf(self, text: str) -> None:
@@ -160,20 +160,20 @@ class DataFolder:
         return holder.socket if holder else ""
 
     @property
-    def fresh(self) -> bool:
+    def is_fresh(self) -> bool:
         """Whether no server has written data here yet."""
         return not (self.path / AOF_FOLDER).exists()
 
     @property
-    def is_open(self) -> bool:
+    def is_accessible_to_others(self) -> bool:
         """Whether other users of this machine may list the folder, or open files in it."""
         return bool(self.path.stat().st_mode & 0o077)
 
-    def record(self) -> ServerRecord | None:
+    def load_record(self) -> ServerRecord | None:
         """Return the record of the last server to use the directory, or None if unknown."""
         return read_record(self.path)
 
-    def remember(self, record: ServerRecord) -> None:
+    def save_record(self, record: ServerRecord) -> None:
         """Atomically record which server uses the folder."""
         temporary = self.path / UNFINISHED_RECORD
         with refusing(self.path):
@@ -181,12 +181,12 @@ class DataFolder:
             files.write_durably(temporary, text, private=True)
             temporary.replace(self.path / RECORD)
 
-    def hold(self, holder: Holder) -> None:
+    def write_lock_holder(self, holder: Holder) -> None:
         """Record the lock's holder in the lock file."""
         text = msgspec.json.encode(holder)
         with refusing(self.path):
-            opened = os.open(self.path / LOCK, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW)
-            with os.fdopen(opened, "wb") as file:
+            fd = os.open(self.path / LOCK, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW)
+            with os.fdopen(fd, "wb") as file:
                 file.write(text)
 
     def close(self) -> None:
@@ -233,7 +233,7 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
     except DataError:
         folder.close()
         raise
-    folder.hold(Holder(os.getpid()))
+    folder.write_lock_holder(Holder(os.getpid()))
     return folder
 
 
@@ -316,10 +316,10 @@ def _take_lock(path: Path, name: str) -> int:
     import fcntl
 
     with refusing(path):
-        opened = os.open(path / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        fd = os.open(path / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         # Move it above descriptor 2, since the server's standard streams get replaced.
-        lock = fcntl.fcntl(opened, fcntl.F_DUPFD_CLOEXEC, 3)
-        os.close(opened)
+        lock = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 3)
+        os.close(fd)
     try:
         system.lock(lock)
     except OSError as error:
@@ -376,8 +376,8 @@ def require_named_server(folder: DataFolder, asked: str | None) -> None:
     Raises:
         DataError: `data.unknown_server`.
     """
-    is_kept_copy = (folder.path / POSITION).exists()
-    if asked is None and not folder.fresh and folder.record() is None and not is_kept_copy:
+    is_backup = (folder.path / POSITION).exists()
+    if asked is None and not folder.is_fresh and folder.load_record() is None and not is_backup:
         raise DataError(
             "data.unknown_server",
             f"cannot determine which server wrote the data in {folder.path}",
@@ -394,11 +394,11 @@ def _require_nothing_else(path: Path) -> None:
     if not is_held(path / LOCK):
         forms.refuse_running(contents, _again(path))
     names = {item.name for item in path.iterdir() if not is_of_the_system(item.name)}
-    of_redis = {AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE, *guard.stale(names)}
-    of_ours = {LOCK, UP_LOCK, CUT_FOLDER, guard.KEPT_FOLDER, UNFINISHED_RECORD, POSITION}
+    redis_files = {AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE, *guard.stale(names)}
+    sturdis_files = {LOCK, UP_LOCK, CUT_FOLDER, guard.KEPT_FOLDER, UNFINISHED_RECORD, POSITION}
     if CONF in names and files.read_small(path / CONF).startswith(redis_conf.HEAD.encode()):
-        of_ours.add(CONF)  # Left by a start that was refused.
-    if unexpected := sorted(names - of_redis - of_ours):
+        sturdis_files.add(CONF)  # Left by a start that was refused.
+    if unexpected := sorted(names - redis_files - sturdis_files):
         raise _foreign(path, unexpected)
     aof_folder = path / AOF_FOLDER
     if not aof_folder.exists():  # Otherwise the AOF guard checks it.
@@ -420,14 +420,14 @@ def _invalid_name(path: Path) -> DataError:
 
 
 def _of_another(path: Path, owner: int) -> DataError:
-    take = shell_command("chown", "-R", str(os.geteuid()), str(path))
+    chown_command = shell_command("chown", "-R", str(os.geteuid()), str(path))
     return DataError(
         "data.not_writable",
         f"the data directory {path} belongs to another user",
         why=f"user {owner} could place symlinks in it that make the server overwrite your files",
         do="run the command as that user, use another directory, or take ownership of this "
         "one:\n"
-        f"  {take}",
+        f"  {chown_command}",
     )
 
 

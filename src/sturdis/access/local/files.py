@@ -27,8 +27,8 @@ def write_durably(path: Path, content: bytes, *, private: bool = False) -> None:
         OSError: The system refused, or `path` is a link.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | system.NO_FOLLOW
-    opened = os.open(path, flags, 0o600 if private else 0o666)
-    with os.fdopen(opened, "wb") as file:
+    fd = os.open(path, flags, 0o600 if private else 0o666)
+    with os.fdopen(fd, "wb") as file:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
@@ -49,9 +49,9 @@ def read_small(path: Path, *, follow: bool = True) -> bytes:
         OSError: It cannot be read, is a pipe or a device, or has more than `LONGEST_SMALL` bytes.
     """
     # without O_NONBLOCK, opening a pipe would block until it has a writer
-    opened = os.open(path, os.O_RDONLY | system.NO_WAIT | (0 if follow else system.NO_FOLLOW))
-    with os.fdopen(opened, "rb") as file:
-        if not stat.S_ISREG(os.fstat(opened).st_mode):
+    fd = os.open(path, os.O_RDONLY | system.NO_WAIT | (0 if follow else system.NO_FOLLOW))
+    with os.fdopen(fd, "rb") as file:
+        if not stat.S_ISREG(os.fstat(fd).st_mode):
             raise OSError(errno.EINVAL, "not a regular file", str(path))
         text = file.read(LONGEST_SMALL + 1)
     if len(text) > LONGEST_SMALL:
@@ -85,14 +85,14 @@ def sync_folder(path: Path) -> None:
     """
     if not system.IS_POSIX and path.is_dir():
         return  # Windows cannot open directories; NTFS flushes entries with the file
-    opened = os.open(path, os.O_RDONLY if system.IS_POSIX else os.O_RDWR)
+    fd = os.open(path, os.O_RDONLY if system.IS_POSIX else os.O_RDWR)
     try:
-        os.fsync(opened)
+        os.fsync(fd)
     except OSError as error:
         if error.errno != errno.EINVAL:  # Some file systems return EINVAL for any directory.
             raise
     finally:
-        os.close(opened)
+        os.close(fd)
 
 
 def write_whole(path: str, text: str) -> None:
@@ -104,13 +104,13 @@ def write_whole(path: str, text: str) -> None:
         OutputError: `output.file`.
     """
     try:
-        named = Path(path)
-        if path.startswith("/dev/") or (named.exists() and not named.is_file()):
-            named.write_text(text, encoding="utf-8")
+        file_path = Path(path)
+        if path.startswith("/dev/") or (file_path.exists() and not file_path.is_file()):
+            file_path.write_text(text, encoding="utf-8")
         else:
             # Let the kernel check the link: it may refuse another user's link in /tmp.
-            if named.is_symlink():
-                os.close(os.open(named, os.O_WRONLY | os.O_CREAT, 0o666))
+            if file_path.is_symlink():
+                os.close(os.open(file_path, os.O_WRONLY | os.O_CREAT, 0o666))
             _replace(Path(os.path.realpath(path)), text)  # a link stays a link
     except (OSError, ValueError) as error:
         raise OutputError(

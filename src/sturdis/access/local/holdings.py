@@ -43,16 +43,16 @@ def read(folder: Path) -> Holding:
     aof_folder = folder / AOF_FOLDER
     try:
         try:
-            holding = _position(aof_folder, _verify(folder))
+            data_state = _position(aof_folder, _verify(folder))
         except DataError as error:
             return as_damaged(claim(aof_folder), error.what)
         record = aof_folder / guard.REPAIRED
-        if record.exists() and int(record.stat().st_mtime) >= holding.stamped[0]:
+        if record.exists() and int(record.stat().st_mtime) >= data_state.stamp_position[0]:
             # It has not been master since the repair.
-            holding = structs.replace(holding, state="repaired")
+            data_state = structs.replace(data_state, state="repaired")
     except OSError as error:
         return Holding("unseen", problem=f"{error.filename or folder}: {error.strerror}")
-    return structs.replace(holding, was_master=not was_replica(folder))
+    return structs.replace(data_state, was_master=not was_replica(folder))
 
 
 def deleted_file(folder: Path) -> Path | None:
@@ -60,7 +60,9 @@ def deleted_file(folder: Path) -> Path | None:
     path = folder / AOF_FOLDER / guard.MANIFEST
     try:
         text = files.read_small(path)
-        parts = [path.with_name(os.fsdecode(entry.name)) for entry in manifest.parse(text).loaded]
+        parts = [
+            path.with_name(os.fsdecode(entry.name)) for entry in manifest.parse(text).active_files
+        ]
         missing = [part for part in parts if not part.exists()]
         # A rewrite deletes the old parts after it has replaced the manifest.
         return missing[0] if missing and files.read_small(path) == text else None
@@ -74,8 +76,8 @@ def closed_files(folder: Path) -> dict[str, tuple[int, bytes]]:
     """Return the size and last bytes of each AOF part that is no longer appended to."""
     aof_folder, fingerprints = folder / AOF_FOLDER, {}
     with contextlib.suppress(OSError, ValueError):  # what cannot be read is left out
-        listed = manifest.parse(files.read_small(aof_folder / guard.MANIFEST))
-        for entry in listed.loaded[: -1 if listed.increments else None]:
+        aof_manifest = manifest.parse(files.read_small(aof_folder / guard.MANIFEST))
+        for entry in aof_manifest.active_files[: -1 if aof_manifest.increments else None]:
             name = os.fsdecode(entry.name)
             with (aof_folder / name).open("rb") as file:
                 size = file.seek(0, os.SEEK_END)
@@ -98,18 +100,18 @@ def _verify(folder: Path) -> int | None:
         DataError: No server would load the files.
     """
     aof_folder = folder / AOF_FOLDER
-    listed = aof_guard.read_manifest(folder, aof_folder)
-    if listed is None:
+    aof_manifest = aof_guard.read_manifest(folder, aof_folder)
+    if aof_manifest is None:
         return None
     if (
-        listed.base is not None
-        and (base := aof_folder / os.fsdecode(listed.base.name)).suffix == ".rdb"
+        aof_manifest.base is not None
+        and (base := aof_folder / os.fsdecode(aof_manifest.base.name)).suffix == ".rdb"
     ):
         if servers.format_of(aof_guard.ends(base)[0]) is None:
             raise guard.lost_base(str(base))
         if not (verdict := aof_guard.verify_rdb(base)).intact:
             raise guard.lost_base(str(base), verdict.problem)
-    cut = aof_guard.find_cut(aof_folder, listed)
+    cut = aof_guard.find_cut(aof_folder, aof_manifest)
     return None if cut is None else cut.offset
 
 
@@ -127,22 +129,22 @@ def claim(parts: Path) -> Holding:
 def _position(parts: Path, cut: int | None) -> Holding:
     if not (parts / guard.MANIFEST).exists():
         return Holding("empty")
-    listed = manifest.parse(files.read_small(parts / guard.MANIFEST))
-    paths = [parts / os.fsdecode(entry.name) for entry in listed.loaded]
-    written = max((int(path.stat().st_mtime) for path in paths), default=0)
-    stamp, after = _last_stamp(paths[listed.base is not None :], cut)
+    aof_manifest = manifest.parse(files.read_small(parts / guard.MANIFEST))
+    paths = [parts / os.fsdecode(entry.name) for entry in aof_manifest.active_files]
+    modified_at = max((int(path.stat().st_mtime) for path in paths), default=0)
+    stamp, trailing_bytes = _last_stamp(paths[aof_manifest.base is not None :], cut)
     is_exact = True
-    if stamp is None and listed.base is not None:
+    if stamp is None and aof_manifest.base is not None:
         with paths[0].open("rb") as base:
             head = base.read(stamps.LIBRARY_BYTES)
         stamp, is_exact = _stamp_in_base(head), not head or servers.is_empty(head)
-    is_empty = stamp is None and is_exact and not after
-    return Holding("empty" if is_empty else "whole", stamp, after, is_exact, written)
+    is_empty = stamp is None and is_exact and not trailing_bytes
+    return Holding("empty" if is_empty else "whole", stamp, trailing_bytes, is_exact, modified_at)
 
 
 def _last_stamp(increments: Sequence[Path], cut: int | None) -> tuple[Stamp | None, int]:
     """Return the last stamp in the increments, and the bytes of writes after it."""
-    after = 0
+    trailing_bytes = 0
     for path in reversed(increments):
         end = cut if cut is not None and path is increments[-1] else path.stat().st_size
         if not end:
@@ -153,10 +155,10 @@ def _last_stamp(increments: Sequence[Path], cut: int | None) -> tuple[Stamp | No
                 start = data.find(b"\n", offset + 1) + 1
                 stamp = stamps.parse(data[offset:start])
             framing = sum(len(match[0]) for match in _FRAMING.finditer(data, start))
-        after += end - start - framing
+        trailing_bytes += end - start - framing
         if stamp is not None:
-            return stamp, after
-    return None, after
+            return stamp, trailing_bytes
+    return None, trailing_bytes
 
 
 def _stamp_in_base(head: bytes) -> Stamp | None:

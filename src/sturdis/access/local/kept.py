@@ -44,45 +44,45 @@ def keep(folder: Path, holding: Holding) -> tuple[str, tuple[str, ...]] | None:
         DataError: `data.not_writable`.
     """
     aof_folder, position = folder / AOF_FOLDER, " ".join(map(str, holding.position))
-    stays = holding.state == "whole"
+    is_intact = holding.state == "whole"
     with data_folder.refusing(folder):
         # Move dump.rdb too: a full sync leaves one, and the guard refuses a folder with only that.
-        moved = [] if stays else [name for name in DATA if (folder / name).exists()]
-        if stays and any(_is_same(aof_folder, backup) for backup in copies(folder)):
+        moved = [] if is_intact else [name for name in DATA if (folder / name).exists()]
+        if is_intact and any(_is_same(aof_folder, backup) for backup in copies(folder)):
             return None
-        if not stays and not moved:
+        if not is_intact and not moved:
             return None
-        top = folder / guard.KEPT_FOLDER
-        top.mkdir(mode=0o700, exist_ok=True)
-        name = top / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        backups_dir = folder / guard.KEPT_FOLDER
+        backups_dir.mkdir(mode=0o700, exist_ok=True)
+        name = backups_dir / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         path = Path(free_copy(str(name))) if name.exists() else name
-        unfinished = top / "unfinished"
-        shutil.rmtree(unfinished, ignore_errors=True)
-        unfinished.mkdir(mode=0o700)
-        files.write_durably(unfinished / POSITION, f"{position}\n".encode(), private=True)
+        temp_dir = backups_dir / "unfinished"
+        shutil.rmtree(temp_dir, ignore_errors=True)
+        temp_dir.mkdir(mode=0o700)
+        files.write_durably(temp_dir / POSITION, f"{position}\n".encode(), private=True)
         if (folder / data_folder.RECORD).exists():
-            shutil.copy2(folder / data_folder.RECORD, unfinished)
-        if stays:
-            copy_data(folder, unfinished)
-        unfinished.rename(path)
+            shutil.copy2(folder / data_folder.RECORD, temp_dir)
+        if is_intact:
+            copy_data(folder, temp_dir)
+        temp_dir.rename(path)
         for data in moved:
             (folder / data).rename(path / data)
-        for changed in (path, top, folder):
+        for changed in (path, backups_dir, folder):
             files.sync_folder(changed)
-        return str(path), _prune(top, path)
+        return str(path), _prune(backups_dir, path)
 
 
 def copy_data(source: Path, target: Path) -> None:
     """Copy the append-only file of one data folder to another, durably and all at once."""
-    unfinished = target / f"{AOF_FOLDER}.new"
-    shutil.rmtree(unfinished, ignore_errors=True)
-    shutil.copytree(source / AOF_FOLDER, unfinished)
-    for path in unfinished.iterdir():
+    temp_dir = target / f"{AOF_FOLDER}.new"
+    shutil.rmtree(temp_dir, ignore_errors=True)
+    shutil.copytree(source / AOF_FOLDER, temp_dir)
+    for path in temp_dir.iterdir():
         with path.open("rb") as file:
             os.fsync(file.fileno())
-    files.sync_folder(unfinished)
+    files.sync_folder(temp_dir)
     shutil.rmtree(target / AOF_FOLDER, ignore_errors=True)
-    unfinished.rename(target / AOF_FOLDER)
+    temp_dir.rename(target / AOF_FOLDER)
 
 
 def _is_same(parts: Path, copy: Path) -> bool:
@@ -93,12 +93,12 @@ def _is_same(parts: Path, copy: Path) -> bool:
     return (copy / AOF_FOLDER).is_dir() and listing(parts) == listing(copy / AOF_FOLDER)
 
 
-def _prune(top: Path, newest: Path) -> tuple[str, ...]:
+def _prune(backups_dir: Path, newest: Path) -> tuple[str, ...]:
     """Delete the older backups with the lowest positions, until count and size are in bounds."""
-    older = sorted((path for path in top.glob("[0-9]*") if path != newest), key=_position)
-    room = shutil.disk_usage(top).total // guard.KEPT_SHARE
+    older = sorted((path for path in backups_dir.glob("[0-9]*") if path != newest), key=_position)
+    max_bytes = shutil.disk_usage(backups_dir).total // guard.KEPT_SHARE
     removed = []
-    while older and (len(older) >= guard.MOST_KEPT or _size(top) > room):
+    while older and (len(older) >= guard.MOST_KEPT or _size(backups_dir) > max_bytes):
         shutil.rmtree(older[0])
         removed.append(str(older.pop(0)))
     return tuple(removed)

@@ -52,7 +52,7 @@ def of_server(
     uptime = info.get("uptime_in_seconds", "")
     if age is None or not uptime.isdecimal() or abs(age - int(uptime)) > SAME_AGE_SECONDS:
         return NOT_HERE
-    unseen = _hides_folder(root / "proc" / pid / "cwd", config.get("dir"))
+    hidden_reason = _hides_folder(root / "proc" / pid / "cwd", config.get("dir"))
     memory = _meminfo(root)
     limit, limited_by = _memory_limit(root, pid, memory)
     return Machine(
@@ -62,9 +62,9 @@ def of_server(
         commit_room=commit_room(memory),
         overcommit=_read(root / "proc/sys/vm/overcommit_memory"),
         huge_pages=_huge_pages(root),
-        disk_free=unseen if unseen == OTHER_MOUNTS else _disk_free(config.get("dir")),
-        old_snapshot=unseen or _old_snapshot(config),
-        unloaded_file="" if unseen else _unloaded_file(info, config),
+        disk_free=hidden_reason if hidden_reason == OTHER_MOUNTS else _disk_free(config.get("dir")),
+        old_snapshot=hidden_reason or _old_snapshot(config),
+        unloaded_file="" if hidden_reason else _unloaded_file(info, config),
         saved=_saved(root / "proc" / pid / "root", info.get("config_file", "")),
         listening=(*_listening(root / "proc" / pid / "net", info),),
     )
@@ -78,26 +78,28 @@ def _listening(tables: Path, info: Mapping[str, str]) -> Iterator[str]:
         for line in [] if isinstance(table, Unseen) else table.splitlines():
             _slot, local, _remote, state, *_rest = line.split()
             if local.endswith(port) and state.encode() == LISTENS:
-                words = (int(local[at : at + 8], 16) for at in range(0, local.index(":"), 8))
+                words = (
+                    int(local[offset : offset + 8], 16) for offset in range(0, local.index(":"), 8)
+                )
                 packed = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
                 yield str(ipaddress.ip_address(packed))
 
 
-def _hides_folder(used: Path, named: str | None) -> NotVisible | None:
+def _hides_folder(actual_dir: Path, configured_dir: str | None) -> NotVisible | None:
     """Return why the server's `dir` cannot be inspected from here, or None if it can."""
-    if named is None:
+    if configured_dir is None:
         return NotVisible("the server rejected CONFIG GET dir")
     try:
-        return None if used.samefile(named) else OTHER_MOUNTS
+        return None if actual_dir.samefile(configured_dir) else OTHER_MOUNTS
     except OSError as error:
-        return NotVisible(f"cannot access {named}: {error.strerror}")
+        return NotVisible(f"cannot access {configured_dir}: {error.strerror}")
 
 
-def _saved(seen_from: Path, file: str) -> Mapping[str, str] | NotVisible:
+def _saved(process_root: Path, file: str) -> Mapping[str, str] | NotVisible:
     if not file:
         return NotVisible("the server was started without a config file")
     try:
-        if (seen_from / file.lstrip("/")).samefile(file):
+        if (process_root / file.lstrip("/")).samefile(file):
             return server_conf.read(Path(file))
     except OSError as error:
         return NotVisible(f"{file}: {error.strerror}")
@@ -156,9 +158,9 @@ def _memory_limit(
 
 def _cgroup_limits(root: Path, pid: str) -> list[int]:
     """Return the memory limits of a process's cgroup and its ancestors, for cgroup v1 or v2."""
-    listed = _read(root / "proc" / pid / "cgroup")
+    cgroups = _read(root / "proc" / pid / "cgroup")
     all_limits = []
-    for line in [] if isinstance(listed, Unseen) else listed.splitlines():
+    for line in [] if isinstance(cgroups, Unseen) else cgroups.splitlines():
         _number, controllers, path = line.split(":", 2)
         if controllers == "":
             top, name = root / "sys/fs/cgroup", "memory.max"

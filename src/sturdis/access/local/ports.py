@@ -45,15 +45,15 @@ class _Connection(contextlib.AbstractContextManager["_Connection"]):
             self._socket.connect(path)
         else:
             self._socket = socket.create_connection((host, port), timeout=seconds)
-        self._read: BinaryIO = self._socket.makefile("rb")
+        self._reader: BinaryIO = self._socket.makefile("rb")
 
     def __exit__(self, *_error: object) -> None:
-        self._read.close()
+        self._reader.close()
         self._socket.close()
 
-    def reply(self, command: bytes) -> str:
+    def send_command(self, command: bytes) -> str:
         self._socket.sendall(command)
-        line = self._read.readline(LONGEST_REPLY).decode(errors="replace").rstrip("\r\n")
+        line = self._reader.readline(LONGEST_REPLY).decode(errors="replace").rstrip("\r\n")
         if not line:
             raise ConnectionError("the connection was closed without a reply")
         if not line.startswith("$"):
@@ -61,7 +61,7 @@ class _Connection(contextlib.AbstractContextManager["_Connection"]):
         size = int(line[1:]) if line[1:].isdecimal() else LONGEST_TEXT + 1
         if size > LONGEST_TEXT:  # Any program may be listening on the port.
             raise ConnectionError("the reply is not a valid Redis reply")
-        return self._read.read(size + 2).decode(errors="replace")
+        return self._reader.read(size + 2).decode(errors="replace")
 
 
 def ping_port(host: str, port: int, *, seconds: float = REPLY_SECONDS) -> str:
@@ -71,14 +71,14 @@ def ping_port(host: str, port: int, *, seconds: float = REPLY_SECONDS) -> str:
         OSError: Nothing answers there.
     """
     with _Connection(host, port, seconds) as connection:
-        return connection.reply(b"PING\r\n")
+        return connection.send_command(b"PING\r\n")
 
 
 def ping(place: ProbeAddress, *, seconds: float) -> str:
     """Send PING after logging in; return the reply as `ping_port` does."""
     with _Connection(place.host, place.port, seconds, place.socket) as connection:
         _log_in(connection, place)
-        return connection.reply(b"PING\r\n")
+        return connection.send_command(b"PING\r\n")
 
 
 def server_info(place: ProbeAddress, *more: str) -> dict[str, str]:
@@ -90,7 +90,7 @@ def server_info(place: ProbeAddress, *more: str) -> dict[str, str]:
     with _Connection(place.host, place.port, REPLY_SECONDS, place.socket) as connection:
         _log_in(connection, place)
         names = ("server", "persistence", *more)
-        texts = [connection.reply(f"INFO {name}\r\n".encode()) for name in names]
+        texts = [connection.send_command(f"INFO {name}\r\n".encode()) for name in names]
         return replies.parse("\n".join(texts))
 
 
@@ -101,7 +101,7 @@ def count_keys(port: int) -> int | None:
     """
     try:
         with _Connection(LOOPBACK, port, REPLY_SECONDS) as connection:
-            reply = connection.reply(b"DBSIZE\r\n")
+            reply = connection.send_command(b"DBSIZE\r\n")
     except OSError:
         return None
     return int(reply[1:]) if reply.startswith(":") else None
@@ -112,15 +112,15 @@ def runs_with(info: dict[str, str], conf: Path) -> bool:
 
     Another program may have taken the port before the server started.
     """
-    shown = str(conf).encode(errors="surrogateescape").decode(errors="replace")
-    return info.get("config_file") == shown
+    expected_path = str(conf).encode(errors="surrogateescape").decode(errors="replace")
+    return info.get("config_file") == expected_path
 
 
-def _log_in(connection: _Connection, place: ProbeAddress) -> None:
-    if place.password is not None:
-        words = (b"AUTH", place.password.encode())
-        sent = b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
-        connection.reply(b"*%d\r\n%s" % (len(words), sent))
+def _log_in(connection: _Connection, address: ProbeAddress) -> None:
+    if address.password is not None:
+        args = (b"AUTH", address.password.encode())
+        payload = b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args)
+        connection.send_command(b"*%d\r\n%s" % (len(args), payload))
 
 
 LONGEST_SOCKET = 100
@@ -134,8 +134,8 @@ def private_socket(folder: Path, port: int) -> str:
         folder: The preferred folder, created if missing. The fallback is a folder in /tmp.
         port: The server's port, which names the socket.
     """
-    short = Path("/tmp", f"sturdis-{os.geteuid()}")  # noqa: S108  used only if it is ours alone
-    return _socket_in(folder, port) or _socket_in(short, port)
+    fallback_dir = Path("/tmp", f"sturdis-{os.geteuid()}")  # noqa: S108  used only if it is ours alone
+    return _socket_in(folder, port) or _socket_in(fallback_dir, port)
 
 
 def _socket_in(folder: Path, port: int) -> str:
@@ -215,10 +215,10 @@ def free_port() -> int:
     end = LINUX_PORT_RANGE_FROM
     if PORT_RANGE.exists():
         end = max(LOWEST_PORT + 1, int(PORT_RANGE.read_text(encoding="ascii").split()[0]))
-    dice = random.SystemRandom()  # Not the global generator, which many processes seed alike.
+    rng = random.SystemRandom()  # Not the global generator, which many processes seed alike.
     for _attempt in range(PORT_ATTEMPTS - 1):
         with contextlib.suppress(OSError):
-            return _reserve(dice.randrange(LOWEST_PORT, end))
+            return _reserve(rng.randrange(LOWEST_PORT, end))
     try:
         return _reserve(0)
     except OSError as error:

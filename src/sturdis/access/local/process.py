@@ -177,15 +177,15 @@ if sys.platform == "linux":
         In a container without an init, nobody reaps it, and its id stays in use.
         """
         try:
-            process = os.pidfd_open(pid)
+            pidfd = os.pidfd_open(pid)
         except ProcessLookupError:
             return True
         try:
-            ended = select.poll()
-            ended.register(process, select.POLLIN)
-            return bool(ended.poll(None if timeout is None else timeout * 1000))
+            poller = select.poll()
+            poller.register(pidfd, select.POLLIN)
+            return bool(poller.poll(None if timeout is None else timeout * 1000))
         finally:
-            os.close(process)
+            os.close(pidfd)
 
 
 def alive(pid: int) -> bool:

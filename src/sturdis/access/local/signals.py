@@ -62,15 +62,15 @@ def deferred() -> Iterator[None]:
     if isinstance(signal.getsignal(signal.SIGINT), _Noted):
         yield
         return
-    noted = _Noted()
+    recorder = _Noted()
     try:
         with _restored() as previous:
             for number, handler in previous.items():
                 if handler is not signal.SIG_IGN:
-                    signal.signal(number, noted)
+                    signal.signal(number, recorder)
             yield
     finally:
-        if noted.heard:
+        if recorder.heard:
             raise KeyboardInterrupt
 
 

@@ -69,10 +69,10 @@ def old_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
         head = read_head(path)
     except FileNotFoundError:
         return None
-    began = _began_empty(parts)
-    is_older = (servers.created(head) or 0) <= began
+    created_at = _began_empty(parts)
+    is_older = (servers.created(head) or 0) <= created_at
     keys = servers.count_keys(head) if servers.format_of(head) else 0
-    is_left_out = bool(began) and is_older and keys != 0
+    is_left_out = bool(created_at) and is_older and keys != 0
     return OldSnapshot(str(path), free_copy(str(path)), keys, is_left_out)
 
 
@@ -171,12 +171,12 @@ def servers_on(folder: Path) -> tuple[Sequence[int], tuple[int, ...]]:
     pids, hidden = [], []
     if not PROCESSES.is_dir():
         return (), ()
-    wanted = folder.stat()
+    dir_stat = folder.stat()
     names = os.listdir(PROCESSES)  # noqa: PTH208  there may be thousands
     for pid in sorted(int(name) for name in names if name.isdecimal()):
         try:
             working_directory = os.stat(f"{PROCESSES}/{pid}/cwd")  # noqa: PTH116  as above
-            if os.path.samestat(working_directory, wanted) and _is_server(pid):
+            if os.path.samestat(working_directory, dir_stat) and _is_server(pid):
                 pids.append(pid)
         except PermissionError:
             if SERVER.search(_read(pid, "comm")):
@@ -222,15 +222,15 @@ def describe(pid: int) -> FolderServer:
     Raises:
         OSError: It has ended, or is another user's.
     """
-    opened = _opened(pid)
-    port = min(_ports(pid, opened, "tcp"), default=None)
-    is_contained = _network(pid) != _network(os.getpid())
+    open_files = _opened(pid)
+    port = min(_ports(pid, open_files, "tcp"), default=None)
+    in_container = _network(pid) != _network(os.getpid())
     return FolderServer(
         pid,
         f"redis://{ports.LOOPBACK}:{port}" if port else "",
-        is_contained,
-        any(name.endswith(".aof") for name in opened),
-        ports.count_keys(port) if port and not is_contained else None,
+        in_container,
+        any(name.endswith(".aof") for name in open_files),
+        ports.count_keys(port) if port and not in_container else None,
     )
 
 
@@ -246,28 +246,28 @@ def listens(pid: int, port: int) -> bool:
     if sys.platform != "linux":
         return True
     try:
-        opened = _opened(pid)
+        open_files = _opened(pid)
     except OSError:
         return False
-    return any(port in _ports(pid, opened, table) for table in ("tcp", "tcp6"))
+    return any(port in _ports(pid, open_files, table) for table in ("tcp", "tcp6"))
 
 
 def _opened(pid: int) -> set[str]:
     """Return the files and sockets that a process has open."""
-    opened = set()
+    open_files = set()
     for path in (PROCESSES / str(pid) / "fd").iterdir():
         with contextlib.suppress(OSError):
-            opened.add(str(path.readlink()))
-    return opened
+            open_files.add(str(path.readlink()))
+    return open_files
 
 
-def _ports(pid: int, opened: Collection[str], table: str) -> list[int]:
+def _ports(pid: int, open_files: Collection[str], table: str) -> list[int]:
     """Return the ports that a process listens on."""
     listening = []
     with contextlib.suppress(OSError), (PROCESSES / str(pid) / "net" / table).open("rb") as lines:
         for line in lines:
             _slot, local, _remote, state, *rest = line.split()
-            if state == LISTENS and f"socket:[{int(rest[5])}]" in opened:
+            if state == LISTENS and f"socket:[{int(rest[5])}]" in open_files:
                 listening.append(int(local.rpartition(b":")[2], 16))
             # Listeners come first, and thousands of connections may follow.
             elif listening and state != LISTENS:

@@ -53,7 +53,7 @@ class MetricsEndpoint:
             self._thread = None
 
     def _serve(self, address: Address) -> None:
-        if not self._is_scraped():
+        if not self._wait_for_client():
             return
         from sturdis.access.metrics.http import MetricsServer
         from sturdis.access.metrics.source import MetricsSource
@@ -64,10 +64,10 @@ class MetricsEndpoint:
                 lambda: [sample for read in (source.read, *self.more) for sample in read()],
             )
             server.handle_request()
-            while self._is_scraped():
+            while self._wait_for_client():
                 server.handle_request()
 
-    def _is_scraped(self) -> bool:
+    def _wait_for_client(self) -> bool:
         """Wait for a client; return False when the endpoint is closed instead."""
         with selectors.DefaultSelector() as selector:
             selector.register(self._listener, selectors.EVENT_READ)

@@ -83,14 +83,14 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = ANSWER_SECONDS
 
     def do_GET(self) -> None:
-        body = self._answer()
+        body = self._start_response()
         self.connection.settimeout(SEND_SECONDS)
         self.wfile.write(body)
 
     def do_HEAD(self) -> None:
-        self._answer()
+        self._start_response()
 
-    def _answer(self) -> bytes:
+    def _start_response(self) -> bytes:
         """Send the status and headers, and return the body."""
         path, _, query = self.path.partition("?")
         refusal = None if path in self.server.open_paths else self.server.refusal(self.headers)

@@ -65,15 +65,15 @@ EXAMINED, EXAMINE_SECONDS = 20, 0.25
 def examine(link: Connection, found: Sequence[QueueFigures], now_ms: int) -> Iterator[QueueFigures]:
     """Add the counts of stuck parents and dead schedulers; None where time ran out."""
     deadline = time.monotonic() + EXAMINE_SECONDS
-    for figures in found:
-        parents = None if figures.counts.get("waiting-children") else 0
-        dead = None if figures.late_schedulers else 0
+    for stats in found:
+        parents = None if stats.counts.get("waiting-children") else 0
+        dead = None if stats.late_schedulers else 0
         with suppress(RefusedError):  # they stay unknown
             if parents is None and time.monotonic() < deadline:
-                parents = flows.count_stuck_parents(link, figures.queue, EXAMINED)
+                parents = flows.count_stuck_parents(link, stats.queue, EXAMINED)
             if dead is None and time.monotonic() < deadline:
-                dead = schedulers.count_dead(link, figures.queue, now_ms, EXAMINED)
-        yield figures._replace(stuck_parents=parents, dead_schedulers=dead)
+                dead = schedulers.count_dead(link, stats.queue, now_ms, EXAMINED)
+        yield stats._replace(stuck_parents=parents, dead_schedulers=dead)
 
 
 def _lines(link: Connection, batches: Sequence[Sequence[Queue]], now_ms: int) -> list[Reply]:
@@ -94,7 +94,7 @@ def _run(
     try:
         results = ask(link, [("EVAL", script, 0, now_ms, recent, *batch) for batch in keys])
     except RefusedError as error:
-        if not ErrorReply(str(error)).wants_key:
+        if not ErrorReply(str(error)).requires_key:
             raise
         # Only as a fallback, since the ACL requires write access to any key that a script declares.
         runs = (

@@ -151,10 +151,10 @@ def chosen(found: Sequence[QueueFigures]) -> list[QueueFigures]:
 
     Above `MOST_QUEUES`, those with the most unfinished or recently failed jobs are chosen.
     """
-    busiest = sorted(found, key=lambda figures: -unfinished(figures.counts) - figures.failed)[
+    busiest = sorted(found, key=lambda stats: -unfinished(stats.counts) - stats.failed)[
         :MOST_QUEUES
     ]
-    return sorted(busiest, key=lambda figures: (figures.queue.prefix, figures.queue.name))
+    return sorted(busiest, key=lambda stats: (stats.queue.prefix, stats.queue.name))
 
 
 def state_samples(one: QueueFigures | QueueSnapshot, now_ms: int) -> Iterator[Sample]:
@@ -185,15 +185,15 @@ def queue_samples(
         is_searched: Whether all keys have been searched for queues.
         unsearched: Keys of all databases that have not.
     """
-    for figures in found:
-        labels = figures.queue.prefix, figures.queue.name
-        yield from state_samples(figures, now_ms)
-        yield RECENT(figures.completed, *labels, "completed")
-        yield RECENT(figures.failed, *labels, "failed")
-        if figures.stuck_parents is not None:
-            yield STUCK_PARENTS(figures.stuck_parents, *labels)
-        if figures.dead_schedulers is not None:
-            yield DEAD_SCHEDULERS(figures.dead_schedulers, *labels)
+    for stats in found:
+        labels = stats.queue.prefix, stats.queue.name
+        yield from state_samples(stats, now_ms)
+        yield RECENT(stats.completed, *labels, "completed")
+        yield RECENT(stats.failed, *labels, "failed")
+        if stats.stuck_parents is not None:
+            yield STUCK_PARENTS(stats.stuck_parents, *labels)
+        if stats.dead_schedulers is not None:
+            yield DEAD_SCHEDULERS(stats.dead_schedulers, *labels)
     yield LEFT_OUT(left_out)
     yield SEARCHED(int(is_searched))
     yield UNSEARCHED(unsearched)

@@ -26,12 +26,12 @@ class Field:
     per: int = 1
 
 
-def _gauge(field: str, name: str, meaning: str, *, per: int = 1) -> Field:
-    return Field(field, Metric(f"redis_{name}", "gauge", meaning), per)
+def _gauge(field: str, name: str, help_text: str, *, per: int = 1) -> Field:
+    return Field(field, Metric(f"redis_{name}", "gauge", help_text), per)
 
 
-def _counter(field: str, name: str, meaning: str, *, per: int = 1) -> Field:
-    return Field(field, Metric(f"redis_{name}", "counter", meaning), per)
+def _counter(field: str, name: str, help_text: str, *, per: int = 1) -> Field:
+    return Field(field, Metric(f"redis_{name}", "counter", help_text), per)
 
 
 MICROSECONDS = 1_000_000

@@ -50,11 +50,11 @@ class QueueSearch:
 
     def __init__(self, link: ReconnectingLink, *, every_seconds: float = EVERY_SECONDS) -> None:
         self._link = link
-        self._every_seconds = every_seconds
+        self._interval_seconds = every_seconds
         self._closing = threading.Event()
-        self._tried = threading.Event()
+        self._first_search_done = threading.Event()
         self._wait_until = 0.0
-        self._found: Mapping[Queue, QueueFigures] = {}
+        self._queue_stats: Mapping[Queue, QueueFigures] = {}
         """Never changed, only replaced: scrapes read it in another thread."""
         self._thread: threading.Thread | None = None
         self.is_complete = False
@@ -71,8 +71,8 @@ class QueueSearch:
 
     def found(self) -> Sequence[QueueFigures]:
         """Return the queues found so far. Waits briefly for the first search to finish."""
-        self._tried.wait(max(0.0, self._wait_until - time.monotonic()))
-        return tuple(self._found.values())
+        self._first_search_done.wait(max(0.0, self._wait_until - time.monotonic()))
+        return tuple(self._queue_stats.values())
 
     def close(self) -> None:
         """Stop the search and wait for its thread to exit."""
@@ -82,31 +82,31 @@ class QueueSearch:
 
     def _run(self) -> None:
         while not self._closing.is_set():
-            began = time.monotonic()
+            started_at = time.monotonic()
             try:
                 self._search()
             except RefusedError:  # The user may not read the keys.
-                self._found, self.is_complete, self.examined = {}, False, 0
+                self._queue_stats, self.is_complete, self.examined = {}, False, 0
             except SturdisError:  # The scrape hits the same error, and reports it.
                 pass
-            self._tried.set()
-            self._closing.wait(max(self._every_seconds, REST * (time.monotonic() - began)))
+            self._first_search_done.set()
+            self._closing.wait(max(self._interval_seconds, REST * (time.monotonic() - started_at)))
 
     def _search(self) -> None:
         """Scan all keys once. New queues appear at once; deleted ones are dropped at the end."""
         current: dict[Queue, QueueFigures] = {}
-        began, self.examined = time.monotonic(), 0
-        for named in queues.named_queues(self._link):
-            new = tuple(named - current.keys())
-            current |= {figures.queue: figures for figures in look(self._link, new, clock.now_ms())}
-            self._found = {**self._found, **current}
+        started_at, self.examined = time.monotonic(), 0
+        for candidates in queues.named_queues(self._link):
+            new = tuple(candidates - current.keys())
+            current |= {stats.queue: stats for stats in look(self._link, new, clock.now_ms())}
+            self._queue_stats = {**self._queue_stats, **current}
             self.examined += KEYS_A_STEP
             now = time.monotonic()
-            pause = 0.0 if now < self._wait_until else (now - began) * (1 / SHARE - 1)
+            pause = 0.0 if now < self._wait_until else (now - started_at) * (1 / SHARE - 1)
             if self._closing.wait(pause):
                 return
-            began = time.monotonic()
-        self._found = current
+            started_at = time.monotonic()
+        self._queue_stats = current
         self.is_complete = True
 
 
@@ -126,18 +126,18 @@ class MetricsSource:
 
     def read(self) -> list[Sample]:
         """Return the samples of one scrape. A server that does not answer gets `redis_up` 0."""
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         try:
-            samples, refusal = self._read()
+            samples, error_code = self._read()
         except SturdisError as error:
-            samples, refusal = [], error.code
-        if refusal:
+            samples, error_code = [], error.code
+        if error_code:
             samples = [server.UP(0)]
         return [
             *samples,
             server.SCRAPES(next(self._scrapes)),
-            server.SCRAPE_SECONDS(time.perf_counter() - began),
-            server.SCRAPE_ERROR(int(bool(refusal)), refusal),
+            server.SCRAPE_SECONDS(time.perf_counter() - started_at),
+            server.SCRAPE_ERROR(int(bool(error_code)), error_code),
         ]
 
     def close(self) -> None:
@@ -147,21 +147,21 @@ class MetricsSource:
 
     def _read(self) -> tuple[list[Sample], str]:
         """Query the server; return the samples, and the error's first word if INFO failed."""
-        answer, databases = self._link.call_all(
+        info_reply, databases = self._link.call_all(
             [("INFO", *server.SECTIONS), ("CONFIG", "GET", "databases")]
         )
-        if not isinstance(answer, bytes):
-            return [], infos.bare(answer).decode().split(" ")[0]
-        info = infos.parse(answer.decode(errors="replace"))
+        if not isinstance(info_reply, bytes):
+            return [], infos.bare(info_reply).decode().split(" ")[0]
+        info = infos.parse(info_reply.decode(errors="replace"))
         samples = list(server.samples(info, _number(databases)))
         if info.get("loading") == "0":
-            samples += self._of_queues(info)
+            samples += self._collect_queue_samples(info)
         return samples, ""
 
-    def _of_queues(self, info: Mapping[str, str]) -> list[Sample]:
+    def _collect_queue_samples(self, info: Mapping[str, str]) -> list[Sample]:
         self._search.start()
-        known, now_ms = self._search.found(), clock.now_ms()
-        names = [figures.queue for figures in metrics_samples.chosen(known)]
+        queue_stats, now_ms = self._search.found(), clock.now_ms()
+        names = [stats.queue for stats in metrics_samples.chosen(queue_stats)]
         is_searched, examined = self._search.is_complete, self._search.examined
         try:
             current = list(examine(self._link, list(look(self._link, names, now_ms)), now_ms))
@@ -170,7 +170,7 @@ class MetricsSource:
         sizes = search.database_sizes(info)
         own_keys = sizes.pop(self._db, 0)
         unsearched = sum(sizes.values()) + (0 if is_searched else max(0, own_keys - examined))
-        left_out = len(known) - len(names)
+        left_out = len(queue_stats) - len(names)
         return list(
             metrics_samples.queue_samples(
                 current, now_ms, left_out=left_out, is_searched=is_searched, unsearched=unsearched

@@ -69,9 +69,9 @@ def call(
     name = words[0] if isinstance(words[0], str) else words[0].decode(errors="replace")
     with (
         receiver(name, target, spec, redis_url=_takes_redis_url(target)) as server,
-        server.link(server.address.with_db(db), reply_seconds=None) as link,
+        server.link(server.address.with_db(db), reply_seconds=None) as conn,
     ):
-        return link.call(*words)
+        return conn.call(*words)
 
 
 @contextmanager

@@ -16,10 +16,11 @@ def can_fail_over(server: Reached) -> bool:
 
 def sentinel_addresses(server: Reached) -> list[Address]:
     """Return the reachable sentinels, each with the credentials that it accepts."""
-    listed = server.sentinels.addresses if server.sentinels else ()
+    candidates = server.sentinels.addresses if server.sentinels else ()
     credentials = replace(server.address, db=0, path="", password_offered=True)
     addresses = (
-        _log_in(replace(credentials, host=address.host, port=address.port)) for address in listed
+        _log_in(replace(credentials, host=address.host, port=address.port))
+        for address in candidates
     )
     return [address for address in addresses if address]
 

@@ -73,17 +73,17 @@ def _as_sentinel(address: Address) -> Identity | None:
 
 
 def _ask(address: Address) -> Identity:
-    with Link(address, life_seconds=client.LINK_SECONDS) as link:
-        info = client.info(link)
+    with Link(address, life_seconds=client.LINK_SECONDS) as conn:
+        info = client.info(conn)
         if isinstance(info, Unseen):  # no ACL denies HELLO
-            info = sentinels.fields(link.call("HELLO", 2))
+            info = sentinels.fields(conn.call("HELLO", 2))
         logger.debug("server: %s", {name: info[name] for name in LOGGED_INFO if name in info})
         modes = {info.get(name) for name in ("redis_mode", "server_mode", "mode")}
         if "sentinel" in modes:
             return Identity(address, "sentinel")
-        says_cluster = "cluster" in modes or info.get("cluster_enabled") == "1"
-        is_cluster = says_cluster and not dragonfly.emulates_cluster(link)
-        eviction_risk = _eviction_risk(link, info)
+        reports_cluster = "cluster" in modes or info.get("cluster_enabled") == "1"
+        is_cluster = reports_cluster and not dragonfly.emulates_cluster(conn)
+        eviction_risk = _eviction_risk(conn, info)
     master = f"{info['master_host']}:{info.get('master_port')}" if "master_host" in info else ""
     if provider := providers.of(address, info):
         address = replace(address, provider=provider.key)
@@ -98,31 +98,31 @@ def _ask(address: Address) -> Identity:
     )
 
 
-def _eviction_risk(link: Link, info: Mapping[str, str]) -> EvictionRisk:
-    risk = _histogram_risk(link, info)
+def _eviction_risk(conn: Link, info: Mapping[str, str]) -> EvictionRisk:
+    risk = _histogram_risk(conn, info)
     if risk.refusal:  # even trying CLIENT NO-TOUCH would allocate a histogram
         return risk
-    warnings = (risk.warning, _eviction_order_warning(link, info))
+    warnings = (risk.warning, _eviction_order_warning(conn, info))
     return EvictionRisk("\n".join(filter(None, warnings)))
 
 
-def _histogram_risk(link: Link, info: Mapping[str, str]) -> EvictionRisk:
+def _histogram_risk(conn: Link, info: Mapping[str, str]) -> EvictionRisk:
     if not histograms.may_not_fit(info):
         return EvictionRisk()
-    latencystats = client.info(link, "latencystats")
+    latencystats = client.info(conn, "latencystats")
     if isinstance(latencystats, Unseen):
         return EvictionRisk()
     return histograms.risk(info, latencystats)
 
 
-def _eviction_order_warning(link: Link, info: Mapping[str, str]) -> str:
+def _eviction_order_warning(conn: Link, info: Mapping[str, str]) -> str:
     if not eviction.is_imminent(info):
         return ""
     if not eviction.may_have_no_touch(info):
         return eviction.warning(info, "it requires Redis 7.2 or later")
-    reply = link.call(*eviction.NO_TOUCH)
+    reply = conn.call(*eviction.NO_TOUCH)
     if not isinstance(reply, ErrorReply):
         return ""
-    if reply.forbidden:
+    if reply.is_forbidden:
         return eviction.warning(info, "this user does not have the +client|no-touch permission")
     return eviction.warning(info, "the server rejects that command")

@@ -39,10 +39,10 @@ class ReachedPod:
         self._spec = spec
         self._login = kubernetes_pod.login(cluster, spec, password)
         self._serving = serving or sentinel_pods.find_serving(cluster, spec, self._login)
-        self._place = place = self._serving.place
-        self._pod = kubernetes_pod.find_pod(cluster, place)
+        self._deployment = deployment = self._serving.place
+        self._pod = kubernetes_pod.find_pod(cluster, deployment)
         self._password_is_given = password is not None
-        self._forward = PortForward(cluster, place.pod, REDIS_PORT)
+        self._forward = PortForward(cluster, deployment.pod, REDIS_PORT)
 
     def __enter__(self) -> Self:
         return self
@@ -59,16 +59,16 @@ class ReachedPod:
         """
         if isinstance(self._login, ClusterError):
             raise self._login
-        self._forward.try_once()
-        return self._socket(self._login)
+        self._forward.check_access()
+        return self._build_socket_address(self._login)
 
     @property
     def container(self) -> Container:
         """The server's container, in which commands can be executed."""
-        return Container(self._cluster, self._place.pod, self._place.container)
+        return Container(self._cluster, self._deployment.pod, self._deployment.container)
 
     @contextmanager
-    def explained(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Re-raise errors about the local socket as errors about the pod behind it.
 
         Raises:
@@ -79,25 +79,25 @@ class ReachedPod:
         try:
             yield
         except TargetError as error:
-            raise (self._forward.refusal or self._about_pod(error)) from error
+            raise (self._forward.refusal or self._to_pod_error(error)) from error
         except AccessError as error:
             commands, is_given = self._cluster.commands, self._password_is_given
             raise kubernetes_pod.denied(
-                self._place, self._pod, self._spec, error.why, commands, given=is_given
+                self._deployment, self._pod, self._spec, error.why, commands, given=is_given
             ) from error
 
     def __str__(self) -> str:
         """Return the pod's name, namespace and cluster, for messages."""
-        pod = self._place.pod
+        pod = self._deployment.pod
         return f"{pod} in namespace {pod.namespace} of {self._cluster.name}"
 
-    def _socket(self, password: str | None) -> Address:
+    def _build_socket_address(self, password: str | None) -> Address:
         username = STURDIS.name if password else None
         return Address("", username=username, password=password, path=self._forward.path)
 
-    def _about_pod(self, error: TargetError) -> TargetError:
-        socket = self._socket(self._login if isinstance(self._login, str) else None)
-        pod, container = self._place.pod.name, self._place.container
+    def _to_pod_error(self, error: TargetError) -> TargetError:
+        socket = self._build_socket_address(self._login if isinstance(self._login, str) else None)
+        pod, container = self._deployment.pod.name, self._deployment.container
         logs = self._cluster.commands.kubectl("logs", pod, "-c", container)
         return TargetError(
             error.code,

@@ -54,12 +54,12 @@ class Reached:
 
     def without_db(self) -> "Reached":
         """Return a copy that is not restricted to a single database."""
-        printed = self.commands.address
+        display_address = self.commands.address
         return replace(
             self,
             address=self.address.without_db(),
             name=covering(self.name),
-            commands=replace(self.commands, address=printed and covering(printed)),
+            commands=replace(self.commands, address=display_address and covering(display_address)),
             masters=tuple(master.without_db() for master in self.masters),
         )
 
@@ -69,7 +69,7 @@ class Reached:
         return providers.of(self.address)
 
     @property
-    def described(self) -> str:
+    def description(self) -> str:
         """The server's name and the source of its address, as shown in a plan."""
         detail = ""
         if self.kind == "sentinel" and self.sentinels is not None:

@@ -36,12 +36,12 @@ def ask(found: ResolvedTarget, sentinel: Address) -> Watched:
     """
     name = str(sentinel.without_login())
     with Link(sentinel, life_seconds=client.LINK_SECONDS) as link:
-        listed = client.allowed(
+        masters_reply = client.allowed(
             link.call("SENTINEL", "MASTERS"),
             f"sentinel {name} refused to list its masters",
             "connect to the master directly, or grant this user the +sentinel|masters permission",
         )
-        master = _choose(name, _entries(listed), found.master_name)
+        master = _choose(name, _entries(masters_reply), found.master_name)
         master = sentinels.ask_master(link.call, master["name"]) or master
         peer_fields = _entries(link.call("SENTINEL", "SENTINELS", master["name"]))
         ids = {
@@ -56,12 +56,17 @@ def ask(found: ResolvedTarget, sentinel: Address) -> Watched:
     return Watched(group, sentinels.choose_master([master, *views]), ids)
 
 
-def _ask_peer(login_at: Address, master_name: str, peer: Fields) -> Fields:
+def _ask_peer(credentials: Address, master_name: str, peer: Fields) -> Fields:
     """Return another sentinel's view of the master, or an empty dict if it is unreachable."""
     if {"s_down", "disconnected"} & set(peer.get("flags", "").split(",")):
         return {}
-    at = replace(login_at, host=peer.get("ip", ""), port=replies.number(peer, "port"), path="")
-    with suppress(SturdisError), Link(at, reply_seconds=sentinels.SENTINEL_SECONDS) as link:
+    peer_address = replace(
+        credentials, host=peer.get("ip", ""), port=replies.number(peer, "port"), path=""
+    )
+    with (
+        suppress(SturdisError),
+        Link(peer_address, reply_seconds=sentinels.SENTINEL_SECONDS) as link,
+    ):
         # Through a tunnel or a mapped port, its address may be another sentinel's.
         if replies.text(link.call("SENTINEL", "MYID")) == peer["runid"]:
             return sentinels.ask_master(link.call, master_name)
@@ -99,25 +104,25 @@ def _entries(reply: Reply) -> list[Fields]:
     return [sentinels.fields(entry) for entry in reply] if isinstance(reply, tuple) else []
 
 
-def _choose(sentinel: str, masters: Sequence[Fields], wanted: str | None) -> Fields:
-    matching = [master for master in masters if wanted in (None, master["name"])]
+def _choose(sentinel: str, masters: Sequence[Fields], requested_name: str | None) -> Fields:
+    matching = [master for master in masters if requested_name in (None, master["name"])]
     if len(matching) == 1:
         return matching[0]
     names = sorted(master["name"] for master in masters)
     if not names:
-        what, do = "does not monitor any master", "connect to the Redis server directly"
+        what, advice = "does not monitor any master", "connect to the Redis server directly"
     else:
         what = (
             "monitors several masters"
-            if wanted is None
-            else f"does not monitor a master named {wanted}"
+            if requested_name is None
+            else f"does not monitor a master named {requested_name}"
         )
-        do = "pass --master-name with the name that your application uses"
+        advice = "pass --master-name with the name that your application uses"
     raise TargetError(
         "target.sentinel",
         f"{sentinel} is a Sentinel that {what}",
         why=f"SENTINEL MASTERS returned {', '.join(names) or 'no masters'}",
-        do=do,
+        do=advice,
     )
 
 
@@ -139,18 +144,18 @@ def _is_watched(identity: Identity, sentinel_ids: Collection[str]) -> bool:
 
 
 def _master_away(sentinel: str, master: Fields, error: TargetError) -> TargetError:
-    do = (
+    advice = (
         "try again, in case the master has just stopped. Otherwise, run the command from a "
         "machine that can reach that address"
     )
     if "down" in master.get("flags", ""):
-        do = "try again after the failover has finished"
+        advice = "try again after the failover has finished"
     return TargetError(
         error.code,
         f"{error.what} (the master reported by sentinel {sentinel})",
         why=f"{error.why}. The sentinel reports these flags for it: "
         f"{master.get('flags', 'unknown')}",
-        do=do,
+        do=advice,
     )
 
 

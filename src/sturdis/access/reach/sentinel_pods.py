@@ -43,8 +43,10 @@ def find_serving(cluster: Cluster, spec: Spec, login: str | ClusterError | None)
         return Serving(objects.place(spec))
     facts = _named(_ask(cluster, spec, login), _names_of_addresses(cluster, spec))
     pods = [metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec)]
-    named = [name for name in pods if name == sentinels.named_in(facts.sentinels)]
-    existing = (name for name in (*named, *pods) if cluster.get(Ref(POD, name, spec.namespace)))
+    master_pods = [name for name in pods if name == sentinels.named_in(facts.sentinels)]
+    existing = (
+        name for name in (*master_pods, *pods) if cluster.get(Ref(POD, name, spec.namespace))
+    )
     return Serving(objects.place(spec, pods.index(next(existing, pods[0]))), facts)
 
 
@@ -58,13 +60,13 @@ def _ask(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> Sent
             if isinstance(login, ClusterError):
                 raise login
             with PortForward(cluster, pod, SENTINEL_PORT) as forward:
-                forward.try_once()
+                forward.check_access()
                 address = Address("", username=STURDIS.name, password=login, path=forward.path)
-                view, its_replicas = sentinels.ask(pod.name, address, name)
+                view, reported_replicas = sentinels.ask(pod.name, address, name)
         except ClusterError as error:
-            view, its_replicas = SentinelView(pod.name, trouble=error.why), ()
+            view, reported_replicas = SentinelView(pod.name, trouble=error.why), ()
         views.append(view)
-        replicas = replicas or its_replicas
+        replicas = replicas or reported_replicas
     return SentinelFacts(name, tuple(views), replicas)
 
 

@@ -68,7 +68,7 @@ def locate(
 
 def _from_dotenv(request: TargetRequest, path: Path) -> ResolvedTarget:
     variables = dotenv.server_variables(path.absolute())
-    typed_password_file = request.commands.password_file
+    cli_password_file = request.commands.password_file
     has_password = request.password or os.environ.get(PASSWORD_VARIABLE)
     if variables[APPLICATION_PASSWORD_VARIABLE] and not has_password:
         # Suggested commands that change data do not read the file, so they ask for the password.
@@ -81,8 +81,8 @@ def _from_dotenv(request: TargetRequest, path: Path) -> ResolvedTarget:
     commands = resolved.commands
     # Alerts are read on other machines, so their commands need the address.
     if request.verb[0] != "watch":
-        typed = replace(commands, address=None, password_file=typed_password_file)
-        commands = replace(commands, implied=(commands.address, typed))
+        cli_commands = replace(commands, address=None, password_file=cli_password_file)
+        commands = replace(commands, implied=(commands.address, cli_commands))
     return structs.replace(resolved, commands=commands, origin=f"{resolved.origin} in {path}")
 
 
@@ -107,17 +107,21 @@ def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
         found.on_billed(provider.name, identity.keys)
     if found.on_eviction_risk:
         found.on_eviction_risk(identity.eviction_risk)
-    named = replace(
+    requested_address = replace(
         address, host=found.address.host, port=found.address.port, path=found.address.path
     )
     # Only logging in reveals whether a single value before the @ is a username or a password.
     if found.address.lone_user and commands.address:
         password_file = "-" if address.username is None else commands.password_file
-        commands = replace(commands, address=str(named), password_file=password_file)
-    if named != address:  # advice names the sentinel, and so survives a failover
-        commands = replace(commands, address=str(named), master_of=(str(named), str(address)))
+        commands = replace(commands, address=str(requested_address), password_file=password_file)
+    if requested_address != address:  # advice names the sentinel, and so survives a failover
+        commands = replace(
+            commands,
+            address=str(requested_address),
+            master_of=(str(requested_address), str(address)),
+        )
     kind: Kind = "replica" if identity.is_replica else "sentinel" if group else "single"
-    reached = Reached(
+    server = Reached(
         address, str(address), commands, kind, found.origin, (address,),
         replica_of=identity.master, sentinels=group, running=running,
     )  # fmt: skip
@@ -125,11 +129,11 @@ def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
         "using %s (%s, %s), database %d", address.without_login(), identity.mode, kind, address.db
     )
     if identity.mode != "cluster":
-        return reached
+        return server
     from sturdis.access.redis import topology
 
     masters, unreached, slots = topology.find_masters(address)
-    return replace(reached, kind="cluster", masters=masters, unreached=unreached, slots=slots)
+    return replace(server, kind="cluster", masters=masters, unreached=unreached, slots=slots)
 
 
 def at_address(
@@ -167,9 +171,9 @@ def reach(
     from sturdis.access.reach.pod import ReachedPod
 
     with (
-        connect(target, spec or load_spec()) as (cluster, wanted),
-        ReachedPod(cluster, wanted, target.password) as pod,
-        pod.explained(),
+        connect(target, spec or load_spec()) as (cluster, resolved_spec),
+        ReachedPod(cluster, resolved_spec, target.password) as pod,
+        pod.translate_errors(),
     ):
         address = client.admitted(pod.address)
         origin = "the current context" if target.context is None else "--context"

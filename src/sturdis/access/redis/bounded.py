@@ -33,7 +33,7 @@ class BoundedSocket:
         self, inner: socket.socket, *, longest: int = LONGEST_REPLY, seconds: float = REPLY_LIFE
     ) -> None:
         self.inner = inner
-        self._longest = longest
+        self._max_bytes = longest
         self._seconds = seconds
         self.begin_reply()
 
@@ -41,7 +41,7 @@ class BoundedSocket:
         """Reset the size and time limits for the next reply."""
         BoundedSocket.replies += 1
         self._received = 0
-        self._end: float | None = None
+        self._deadline: float | None = None
 
     def recv_into(self, buffer: bytearray) -> int:
         """Receive into `buffer`, as a socket does.
@@ -50,14 +50,14 @@ class BoundedSocket:
             UnboundedReplyError: A limit is reached.
             OSError: As a socket.
         """
-        if self._end is None:
+        if self._deadline is None:
             count = self.inner.recv_into(buffer)
-            self._end = time.monotonic() + self._seconds
+            self._deadline = time.monotonic() + self._seconds
         else:
-            count = self._receive_until(self._end, buffer)
+            count = self._receive_until(self._deadline, buffer)
         self._received += count
-        if self._received > self._longest:
-            raise UnboundedReplyError(f"the reply is larger than {self._longest >> 20} MiB")
+        if self._received > self._max_bytes:
+            raise UnboundedReplyError(f"the reply is larger than {self._max_bytes >> 20} MiB")
         return count
 
     def _receive_until(self, end: float, buffer: bytearray) -> int:

@@ -63,7 +63,7 @@ _ID_RANGES = ("LRANGE", "ZRANGE", "ZREVRANGE")
 _STREAM_RANGES = ("XRANGE", "XREVRANGE", "XREAD")
 _SCANS = ("HSCAN", "SSCAN", "ZSCAN")
 _NAMES = (*_ID_RANGES, *_STREAM_RANGES, *_SCANS, "CLIENT", "HGET", "HGETALL", "HMGET", "LINDEX")
-_SIZED: dict[object, str] = {word: name for name in _NAMES for word in (name, name.encode())}
+_SIZED: dict[object, str] = {item: name for name in _NAMES for item in (name, name.encode())}
 _LONG_FIELDS = frozenset((*LONG_FIELDS, *map(bytes.decode, LONG_FIELDS)))
 _SHORT_FIELDS = frozenset((*SHORT_FIELDS, *map(bytes.decode, SHORT_FIELDS)))
 
@@ -105,13 +105,15 @@ def forget(link: Connection) -> None:
 
 def room(link: Connection) -> Room:
     """Return the reply limits, using the most constrained node if commands were redirected."""
-    rooms = []
+    node_limits = []
     for node in (link, *getattr(link, "other_nodes", ())):
         budget = of(node)
         if time.monotonic() - budget.read_at > FRESH_SECONDS:
             _refresh(node, budget)
-        rooms.append(room_of(budget.memory, of(link).purpose, budget.client_limit or math.inf))
-    limits = min(rooms)
+        node_limits.append(
+            room_of(budget.memory, of(link).purpose, budget.client_limit or math.inf)
+        )
+    limits = min(node_limits)
     return limits._replace(batch=int(min(limits.batch, of(link).largest_batch)))
 
 
@@ -131,8 +133,8 @@ def _client_limit(link: Connection, maxmemory: int) -> float:
     if getattr(link, "user", "") != "default":
         return math.inf
     replies = link.call_all([("CONFIG", "GET", name) for name in CLIENT_LIMITS])
-    words = [word for reply in replies for word in infos.texts(reply)]
-    return client_limit(dict(zip(words[::2], words[1::2], strict=False)), maxmemory)
+    items = [item for reply in replies for item in infos.texts(reply)]
+    return client_limit(dict(zip(items[::2], items[1::2], strict=False)), maxmemory)
 
 
 def _prepared(link: Connection) -> Budget:
@@ -264,8 +266,8 @@ def _usage(key: str | bytes | int) -> Command:
 
 def _is_unmeasured(reply: Reply) -> bool:
     """Return whether measuring a key failed although reading it may work."""
-    of_key = ("ASK ", "MOVED ", "WRONGTYPE", "permissions to access")
-    return isinstance(reply, ErrorReply) and not any(sign in reply.text for sign in of_key)
+    key_errors = ("ASK ", "MOVED ", "WRONGTYPE", "permissions to access")
+    return isinstance(reply, ErrorReply) and not any(sign in reply.text for sign in key_errors)
 
 
 def _bound(link: Connection, command: Command, measures: Sequence[Reply]) -> float:

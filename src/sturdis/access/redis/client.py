@@ -87,7 +87,7 @@ def packed(command: Command) -> bytes:
     try:
         return pack(tuple(command))
     except UnicodeEncodeError:  # a name whose bytes are not UTF-8
-        return pack(tuple(to_bytes(word) if isinstance(word, str) else word for word in command))
+        return pack(tuple(to_bytes(arg) if isinstance(arg, str) else arg for arg in command))
 
 
 class Link(AbstractContextManager["Link"]):
@@ -116,9 +116,9 @@ class Link(AbstractContextManager["Link"]):
         self._reply_seconds = reply_seconds
         self._life_seconds = life_seconds
         self._ends_at = None if life_seconds is None else time.monotonic() + life_seconds
-        self._answered = self._overdue = False
+        self._has_replied = self._is_expired = False
         self._socket: BoundedSocket | None = None
-        self._end: threading.Timer | None = None
+        self._lifetime_timer: threading.Timer | None = None
         self._buffer = bytearray(READ_BYTES)
         self.sent = 0  # commands, which some providers bill
         self.round_trip_seconds = math.inf
@@ -137,19 +137,19 @@ class Link(AbstractContextManager["Link"]):
         self._unread = 0
         """Number of outstanding replies. After Ctrl-C there may be some that nobody awaits."""
         if self._ends_at is not None:
-            self._end = threading.Timer(self._ends_at - time.monotonic(), self._cut)
-            self._end.daemon = True
-            self._end.start()
+            self._lifetime_timer = threading.Timer(self._ends_at - time.monotonic(), self._abort)
+            self._lifetime_timer.daemon = True
+            self._lifetime_timer.start()
         try:
-            opened = self._socket = BoundedSocket(sockets.connect(self._address))
-            if self._overdue:
-                self._cut()
-            opened.settimeout(self._reply_seconds or REPLY_SECONDS)
+            sock = self._socket = BoundedSocket(sockets.connect(self._address))
+            if self._is_expired:
+                self._abort()
+            sock.settimeout(self._reply_seconds or REPLY_SECONDS)
             self._log_in()
             if not isinstance(reply := self.call("PING"), ErrorReply) and reply != b"PONG":
                 raise not_heard(self._address, f"unexpected reply to PING: {text(reply)[:40]!r}")
             self.call(*SET_NAME)
-            opened.settimeout(self._reply_seconds)
+            sock.settimeout(self._reply_seconds)
         except SturdisError:
             self.close()
             raise
@@ -194,7 +194,7 @@ class Link(AbstractContextManager["Link"]):
         return self._address.db
 
     @property
-    def is_of_db(self) -> bool:
+    def has_explicit_db(self) -> bool:
         """Whether the address names a database, and so refers to that database only."""
         return self._address.is_of_db
 
@@ -220,15 +220,15 @@ class Link(AbstractContextManager["Link"]):
             TargetError: `target.silent` or `target.lost`.
             AccessError: `access.denied`.
         """
-        with self._translated():
+        with self._translate_errors():
             while self._unread > 0:
                 self._next_reply()
-        began = time.monotonic()
+        started_at = time.monotonic()
         self.send(*commands)
-        with self._translated():
+        with self._translate_errors():
             replies = tuple([self._next_reply() for _ in commands])
         if commands:
-            self.round_trip_seconds = min(self.round_trip_seconds, time.monotonic() - began)
+            self.round_trip_seconds = min(self.round_trip_seconds, time.monotonic() - started_at)
         for command, reply in zip(commands, replies, strict=True):
             if reply == b"OK" or "MULTI" in self._session:
                 self._track_session(command, reply)
@@ -271,21 +271,21 @@ class Link(AbstractContextManager["Link"]):
         self._switch_touch_mode(commands)
         replies: list[Any] = []
         if self._log:
-            self._log.sent(commands)
-        with self._translated():
+            self._log.record_sent(commands)
+        with self._translate_errors():
             self._unread = len(commands)
-            self._opened.sendall(b"".join(map(hiredis.pack_command, commands)))  # type: ignore[arg-type]
-            self._opened.begin_reply()
+            self._active_socket.sendall(b"".join(map(hiredis.pack_command, commands)))  # type: ignore[arg-type]
+            self._active_socket.begin_reply()
             while self._unread > 0:
-                if not (count := self._opened.recv_into(self._buffer)):
+                if not (count := self._active_socket.recv_into(self._buffer)):
                     raise ConnectionError("the server closed the connection")
                 self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]
                 replies += iter(self._reader.gets, INCOMPLETE)
                 if self._unread != len(commands) - len(replies):
                     self._unread = len(commands) - len(replies)
-                    self._opened.begin_reply()
+                    self._active_socket.begin_reply()
         if self._log:
-            self._log.received(*replies)
+            self._log.record_received(*replies)
         return replies
 
     def send(self, *commands: Command) -> None:
@@ -297,11 +297,11 @@ class Link(AbstractContextManager["Link"]):
         self._switch_touch_mode(commands)
         sent = b"".join(map(packed, commands))
         if self._log:
-            self._log.sent(commands)
-        with self._translated():
+            self._log.record_sent(commands)
+        with self._translate_errors():
             self._unread += len(commands)
             self.sent += len(commands)
-            self._opened.sendall(sent)
+            self._active_socket.sendall(sent)
 
     def receive(self) -> Reply:
         """Return the next reply to `send`.
@@ -310,7 +310,7 @@ class Link(AbstractContextManager["Link"]):
             TargetError: `target.silent` or `target.lost`.
             AccessError: `access.denied`.
         """
-        with self._translated():
+        with self._translate_errors():
             return self._next_reply()
 
     def fileno(self) -> int:
@@ -318,16 +318,16 @@ class Link(AbstractContextManager["Link"]):
         return self._socket.inner.fileno() if self._socket else -1
 
     @contextmanager
-    def patient(self, reply_seconds: float) -> Iterator[None]:
+    def override_timeout(self, reply_seconds: float) -> Iterator[None]:
         """Use a different reply timeout within the block."""
-        with self._translated():
-            opened, timeout = self._opened, self._opened.inner.gettimeout()
-        opened.settimeout(reply_seconds)
+        with self._translate_errors():
+            sock, timeout = self._active_socket, self._active_socket.inner.gettimeout()
+        sock.settimeout(reply_seconds)
         try:
             yield
         finally:
             with suppress(OSError):  # it was closed meanwhile
-                opened.settimeout(timeout)
+                sock.settimeout(timeout)
 
     def detach(self) -> socket.socket:
         """Return the socket for raw use, such as a replication stream.
@@ -335,19 +335,19 @@ class Link(AbstractContextManager["Link"]):
         Afterwards the link must still be closed, but cannot be used for commands.
         """
         self._cancel_timer()
-        return self._opened.inner
+        return self._active_socket.inner
 
     def _next_reply(self) -> Reply:
-        self._opened.begin_reply()
+        self._active_socket.begin_reply()
         while (reply := self._reader.gets()) is INCOMPLETE:
-            count = self._opened.recv_into(self._buffer)
+            count = self._active_socket.recv_into(self._buffer)
             if not count:
                 raise ConnectionError("the server closed the connection")
             self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]  # takes any buffer
-        self._answered = True
+        self._has_replied = True
         self._unread -= 1
         if self._log:
-            self._log.received(reply)
+            self._log.record_received(reply)
         if isinstance(reply, ErrorReply):
             if reply.text.startswith(LOGIN_REFUSED):
                 raise login_refused(self._address, reply)
@@ -358,32 +358,32 @@ class Link(AbstractContextManager["Link"]):
         return _plain(reply)
 
     @property
-    def _opened(self) -> BoundedSocket:
+    def _active_socket(self) -> BoundedSocket:
         if self._socket is None:
             raise ConnectionError("the connection was closed")
         return self._socket
 
-    def _cut(self) -> None:
+    def _abort(self) -> None:
         """Close the connection from another thread, which ends any wait for a reply."""
-        self._overdue = True
+        self._is_expired = True
         if self._socket is not None:
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
 
     @contextmanager
-    def _translated(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         """Translate socket errors and close the connection, as a late reply would desync it."""
         try:
             yield
         except (OSError, MemoryError, UnboundedReplyError, hiredis.ProtocolError) as error:
             if self._log:
                 self._log.abandon(type(error).__name__)
-            broken = self._broken(error)
+            target_error = self._to_target_error(error)
             self.close()
-            raise broken from error
+            raise target_error from error
 
-    def _broken(self, error: Exception) -> TargetError:
-        if self._overdue:
+    def _to_target_error(self, error: Exception) -> TargetError:
+        if self._is_expired:
             why = f"the replies did not arrive within {self._life_seconds:.0f}s"
         elif isinstance(error, UnboundedReplyError):
             why = str(error)
@@ -392,14 +392,14 @@ class Link(AbstractContextManager["Link"]):
         elif isinstance(error, TimeoutError):
             why = "timed out waiting for a reply"
         elif isinstance(error, hiredis.ProtocolError):
-            expects_tls = None if self._answered else tls.expected(self._address)
+            expects_tls = None if self._has_replied else tls.expected(self._address)
             if expects_tls:
                 return expects_tls
             why = "the server does not speak the Redis protocol"
         else:
             why = getattr(error, "strerror", None) or str(error)
-            lost = connection_lost if self._answered else connection_closed
-            return lost(self._address, why)
+            make_error = connection_lost if self._has_replied else connection_closed
+            return make_error(self._address, why)
         return not_heard(self._address, why)
 
     def close(self) -> None:
@@ -412,9 +412,11 @@ class Link(AbstractContextManager["Link"]):
             self._socket = None
 
     def _cancel_timer(self) -> None:
-        if self._end is not None:
-            self._end.cancel()
-            self._end = None  # a cycle with this link would keep its buffer after the close
+        if self._lifetime_timer is not None:
+            self._lifetime_timer.cancel()
+            self._lifetime_timer = (
+                None  # a cycle with this link would keep its buffer after the close
+            )
 
     def __exit__(self, *_error: object) -> None:
         self.close()
@@ -433,13 +435,13 @@ def admitted(address: Address) -> Address:
     """
     if address.lone_user and address.password is None:
         try:
-            return admitted(address.with_lone_word_as_password())
+            return admitted(address.with_userinfo_as_password())
         except AccessError as error:
             try:
                 Link(address, life_seconds=REPLY_SECONDS).close()  # a user without a password
             except AccessError:
                 raise error from None
-            return address.with_lone_word_as_user()
+            return address.with_userinfo_as_username()
     try:
         Link(address, life_seconds=REPLY_SECONDS).close()
     except AccessError as error:
@@ -447,7 +449,7 @@ def admitted(address: Address) -> Address:
             raise
         address = replace(address, password=None, password_offered=False)
         Link(address, life_seconds=REPLY_SECONDS).close()
-    return address.with_lone_word_as_user()
+    return address.with_userinfo_as_username()
 
 
 _PLAIN = frozenset({bytes, int, type(None), ErrorReply})
@@ -499,10 +501,10 @@ def ask(
     """
     replies: list[Reply] = []
     remaining = iter(commands)
-    while sent := tuple(islice(remaining, AT_ONCE)):
-        received = budget.call_all(connection, sent) if measure else budget.send(connection, sent)
-        for command, reply in zip(sent, received, strict=True):
-            is_refused = isinstance(reply, ErrorReply) and reply.withheld
+    while batch := tuple(islice(remaining, AT_ONCE)):
+        received = budget.call_all(connection, batch) if measure else budget.send(connection, batch)
+        for command, reply in zip(batch, received, strict=True):
+            is_refused = isinstance(reply, ErrorReply) and reply.is_command_unavailable
             if is_refused and command[0] == "ZMSCORE":  # new in Redis 6.2, and Azure runs 6.0
                 replies.append(_scores_one_by_one(connection, command))
             else:

@@ -97,10 +97,10 @@ class ClusterLink(Link):
             if not redirected:
                 break
             for redirect, redirected_units in redirected.items():
-                self._send_again(redirect, redirected_units, commands, replies)
+                self._resend(redirect, redirected_units, commands, replies)
         return tuple(replies)
 
-    def _send_again(
+    def _resend(
         self,
         redirect: Redirect,
         spans: Sequence[range],
@@ -112,11 +112,13 @@ class ClusterLink(Link):
         asking = [None] if redirect.is_ask else []
         positions = [position for unit in spans for position in (*asking, *unit)]
         sent = [("ASKING",) if position is None else commands[position] for position in positions]
-        for position, reply in zip(positions, self._node(redirect).call_all(sent), strict=True):
+        for position, reply in zip(
+            positions, self._get_node_connection(redirect).call_all(sent), strict=True
+        ):
             if position is not None:
                 replies[position] = reply
 
-    def _node(self, redirect: Redirect) -> Link:
+    def _get_node_connection(self, redirect: Redirect) -> Link:
         host = redirect.host or self._address.host
         if (host, redirect.port) not in self._nodes:
             self._nodes[host, redirect.port] = Link(

@@ -45,7 +45,7 @@ def lacks_command(reply: Reply) -> bool:
     """Return whether an error rejects the command itself rather than access to a key."""
     return (
         isinstance(reply, ErrorReply)
-        and reply.withheld
+        and reply.is_command_unavailable
         and "permissions to access" not in reply.text
     )
 
@@ -84,13 +84,16 @@ def sample_fields(link: Connection, keys: Sequence[Key], most: int) -> list[Sequ
     # HKEYS is preferred, because HSCAN also returns the values, which may be large.
     lengths = ask(link, (("HLEN", key) for key in keys))
     small = [key for key, size in zip(keys, lengths, strict=True) if count(size) <= SMALL_HASH]
-    listed: dict[Key, Sequence[bytes]] = {}
-    keys_at_once = max(1, budget.page(link, AT_ONCE, SMALL_HASH * budget.ENTRY_BYTES))
-    for start in range(0, len(small), keys_at_once):
-        batch = small[start : start + keys_at_once]
+    fields_by_key: dict[Key, Sequence[bytes]] = {}
+    batch_size = max(1, budget.page(link, AT_ONCE, SMALL_HASH * budget.ENTRY_BYTES))
+    for start in range(0, len(small), batch_size):
+        batch = small[start : start + batch_size]
         replies = ask(link, (("HKEYS", key) for key in batch))
-        listed.update(zip(batch, map(strings, replies), strict=True))
-    return [(listed[key] if key in listed else _scan_fields(link, key))[:most] for key in keys]
+        fields_by_key.update(zip(batch, map(strings, replies), strict=True))
+    return [
+        (fields_by_key[key] if key in fields_by_key else _scan_fields(link, key))[:most]
+        for key in keys
+    ]
 
 
 def _scan_fields(link: Connection, key: Key) -> Sequence[bytes]:

@@ -54,6 +54,6 @@ class ForeignChanges(AbstractContextManager["ForeignChanges"]):
             self._keys.update(key for key in message[2] if isinstance(key, bytes))
         return True
 
-    def lasting(self) -> int:
+    def count_changed_keys(self) -> int:
         """Return how many keys others have changed, not counting those in `passing`."""
         return len((self.keys() or set()) - self.passing)

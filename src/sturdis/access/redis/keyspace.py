@@ -12,8 +12,8 @@ def databases(link: Link) -> list[int | None]:
 
     If INFO is rejected, only the connection's own database is returned.
     """
-    answer = info(link, "keyspace")
-    names = () if isinstance(answer, Unseen) else answer
+    keyspace_info = info(link, "keyspace")
+    names = () if isinstance(keyspace_info, Unseen) else keyspace_info
     numbers = (int(name.removeprefix("db")) for name in names if name.startswith("db"))
     return [None, *(number for number in numbers if number != link.db)]
 

@@ -22,12 +22,12 @@ def unreachable(address: Address, error: OSError) -> TargetError:
         reason = f"the connection timed out after {CONNECT_SECONDS:.0f}s"
     else:
         reason = error.strerror or str(error)
-    place = "the socket's path and permissions" if address.path else "the host and port"
+    address_hint = "the socket's path and permissions" if address.path else "the host and port"
     return TargetError(
         "target.unreachable",
         f"cannot connect to {address}",
         why=reason,
-        do=f"check {place}, and make sure that the server is running",
+        do=f"check {address_hint}, and make sure that the server is running",
     )
 
 

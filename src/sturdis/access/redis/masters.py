@@ -61,31 +61,31 @@ class Masters(AbstractContextManager["Masters"]):
         """The total number of masters, including failed ones."""
         return len(self.links) + len(self.failures) - self.unlisted
 
-    def name_of(self, queue: Queue) -> str:
+    def get_master_name(self, queue: Queue) -> str:
         """Return the name of the master that has a queue's keys."""
-        node = self._slots and self._slots.master_of(queue.key("meta"))
+        node = self._slots and self._slots.find_master(queue.key("meta"))
         return node.address if node else next(iter(self.links), "")
 
-    def is_on(self, name: str, queue: Queue) -> bool:
+    def owns_queue(self, name: str, queue: Queue) -> bool:
         """Return whether the given master stores a queue's keys."""
-        return self.name_of(queue) == name
+        return self.get_master_name(queue) == name
 
-    def failure_of(self, queue: Queue) -> str:
+    def get_failure_reason(self, queue: Queue) -> str:
         """Return why a queue was left out by `split`."""
-        return self.failures.get(self.name_of(queue)) or "; ".join(self.failures.values())
+        return self.failures.get(self.get_master_name(queue)) or "; ".join(self.failures.values())
 
-    def link_of(self, queue: Queue) -> Link:
+    def get_connection(self, queue: Queue) -> Link:
         """Return the connection to the master that has a queue's keys.
 
         Raises:
             TargetError: `target.unreachable`: that master has failed.
         """
-        name = self.name_of(queue)
+        name = self.get_master_name(queue)
         if name not in self.links:
             raise TargetError(
                 "target.unreachable",
                 f"{queue} is stored on a cluster master that is unavailable",
-                why=self.failure_of(queue),
+                why=self.get_failure_reason(queue),
                 do="run the command from a machine that can reach the addresses listed by "
                 "CLUSTER NODES",
             )
@@ -99,38 +99,40 @@ class Masters(AbstractContextManager["Masters"]):
         by_master: dict[str, list[Queue]] = {name: [] for name in self.links}
         for queue in queues:
             if not (self.is_cluster and self.failures) or slots.tag_of(queue.base):
-                by_master.get(self.name_of(queue), []).append(queue)
+                by_master.get(self.get_master_name(queue), []).append(queue)
         return by_master
 
-    def with_queues(self, queues: Iterable[Queue]) -> Iterator[tuple[str, Link, list[Queue]]]:
+    def iter_queue_owners(self, queues: Iterable[Queue]) -> Iterator[tuple[str, Link, list[Queue]]]:
         """Yield name, connection and queues of each master that has some of these queues."""
-        for name, its_queues in self.split(queues).items():
-            if its_queues and name in self.links:
-                yield name, self.links[name], its_queues
+        for name, master_queues in self.split(queues).items():
+            if master_queues and name in self.links:
+                yield name, self.links[name], master_queues
 
-    def by_location(
+    def group_by_location(
         self, values: Mapping[Queue, _T]
     ) -> Iterator[tuple[Link, int | None, dict[Queue, _T]]]:
-        """Yield the queues that share a master and a database. Raises as `link_of` does."""
+        """Yield the queues that share a master and a database. Raises as `get_connection` does."""
         groups: dict[tuple[Link, int | None], dict[Queue, _T]] = {}
         for queue, value in values.items():
-            groups.setdefault((self.link_of(queue), queue.db), {})[queue] = value
+            groups.setdefault((self.get_connection(queue), queue.db), {})[queue] = value
         return ((link, db, group) for (link, db), group in groups.items())
 
-    def ask(self, commands: Mapping[Queue, Sequence[Command]]) -> dict[Queue, list[Reply]]:
+    def execute_per_queue(
+        self, commands: Mapping[Queue, Sequence[Command]]
+    ) -> dict[Queue, list[Reply]]:
         """Return the replies for each queue, in one pipeline for each master and database.
 
         Raises:
             RefusedError: A command was refused.
         """
         replies: dict[Queue, list[Reply]] = {}
-        for link, db, group in self.by_location(commands):
+        for link, db, group in self.group_by_location(commands):
             with selected(link, db):
                 replies.update(zip(group, ask_each(link, group.values()), strict=True))
         return replies
 
     @contextmanager
-    def using(self, name: str) -> Iterator[Link]:
+    def use_master(self, name: str) -> Iterator[Link]:
         """Yield a master's connection; in a cluster, a failure ends the block and drops the master.
 
         Raises:

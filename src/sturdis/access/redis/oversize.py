@@ -79,7 +79,7 @@ class Sender:
         except TargetError as error:
             if error.code != "target.lost" or not self._can_repeat(commands):
                 raise
-            return self._send_again(commands, error, is_last_try=is_last_try)
+            return self._reconnect_and_retry(commands, error, is_last_try=is_last_try)
         results = [*replies]
         for index, reply in enumerate(replies):
             if _is_too_large(reply) and self._can_repeat([commands[index]]):
@@ -87,7 +87,7 @@ class Sender:
                 self.was_too_large = True
         return results
 
-    def _send_again(
+    def _reconnect_and_retry(
         self, commands: Sequence[Command], error: TargetError, *, is_last_try: bool
     ) -> list[Reply]:
         link, before = self._link, self._info

@@ -31,28 +31,28 @@ class Page(NamedTuple):
 def first_page(link: Connection, command: Command) -> Page:
     """Return the start of the reply to LRANGE, or to XRANGE or XREVRANGE with a COUNT.
 
-    An event that is too large by itself has its values cut; see `Event.is_cut`.
+    An event that is too large by itself has its values cut; see `Event.is_truncated`.
 
     Raises:
         NoRoomError: The first entry is too large, or may be.
         RefusedError: The user may not read the key.
     """
     name, key, first, last = command[:4]
-    wanted = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]
-    link_budget = budget.of(link)
-    while link_budget.script_commands:
-        room = budget.room(link)
+    max_entries = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]
+    reply_budget = budget.of(link)
+    while reply_budget.script_commands:
+        limits = budget.room(link)
         # The script holds a second copy of what it returns.
-        entry_bytes = int(min(LONGEST_REPLY, room.item / 2, link_budget.largest_entry))
-        page_bytes = min(PAGE_BYTES, room.batch, entry_bytes)
-        arguments = (1, key, name, first, last, wanted, page_bytes, entry_bytes)
+        entry_bytes = int(min(LONGEST_REPLY, limits.item / 2, reply_budget.largest_entry))
+        page_bytes = min(PAGE_BYTES, limits.batch, entry_bytes)
+        arguments = (1, key, name, first, last, max_entries, page_bytes, entry_bytes)
         (page,) = budget.send(
-            link, [(link_budget.script_commands[0], SCRIPT, *arguments)], reads=True
+            link, [(reply_budget.script_commands[0], SCRIPT, *arguments)], reads=True
         )
         if page is budget.NO_ROOM:
             if entry_bytes <= MIN_BYTES:
                 raise NoRoomError(command)
-            link_budget.largest_entry = min(entry_bytes, MAX_BYTES) / 2
+            reply_budget.largest_entry = min(entry_bytes, MAX_BYTES) / 2
             continue
         match page:
             case ((), 1):
@@ -61,7 +61,7 @@ def first_page(link: Connection, command: Command) -> Page:
                 return Page(entries, bool(has_more))
             case ErrorReply(text=error) if "WRONGTYPE" in error:
                 return Page((), has_more=False)
-        link_budget.script_commands = link_budget.script_commands[1:]
+        reply_budget.script_commands = reply_budget.script_commands[1:]
     single = ("LINDEX", key, first) if name == "LRANGE" else (*command[:-1], 1)
     (reply,) = ask(link, [single])
     if isinstance(reply, bytes):

@@ -50,24 +50,24 @@ class ReconnectingLink:
     def close(self) -> None:
         """Close the connection, if there is one."""
         with self._lock:
-            self._drop()
+            self._disconnect()
 
     def _send(self, commands: Sequence[Command]) -> Sequence[Reply]:
         from sturdis.access.redis.client import Link
 
-        was_kept = self._link is not None
+        was_connected = self._link is not None
         try:
             if self._link is None:
                 self._link = Link(self._address, reply_seconds=KEPT_REPLY_SECONDS)
             return self._link.call_all(commands)
         except SturdisError as error:
-            self._drop()
-            if was_kept and error.code == "target.lost":
+            self._disconnect()
+            if was_connected and error.code == "target.lost":
                 logger.debug("retrying on a new connection after %s", error)
                 return self._send(commands)
             raise
 
-    def _drop(self) -> None:
+    def _disconnect(self) -> None:
         if self._link is not None:
             self._link.close()
         self._link = None

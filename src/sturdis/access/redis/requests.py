@@ -43,12 +43,12 @@ class RequestLog:
         self._server = address.without_login()
         self._batches: deque[_Batch] = deque()
 
-    def sent(self, commands: Sequence[Command]) -> None:
+    def record_sent(self, commands: Sequence[Command]) -> None:
         """Start the clock for a batch."""
         if commands:
             self._batches.append(_Batch(deque(commands), time.monotonic()))
 
-    def received(self, *replies: object) -> None:
+    def record_received(self, *replies: object) -> None:
         """Count the next replies."""
         for reply in replies:
             # Pub/Sub messages are not replies to a command.

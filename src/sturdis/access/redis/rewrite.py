@@ -44,9 +44,9 @@ def anew(
     return ""
 
 
-def _await_end(look: Look, tell: Callable[[dict[str, str]], None]) -> None:
-    for info in under_way(look):
-        tell(info)
+def _await_end(read_info: Look, on_progress: Callable[[dict[str, str]], None]) -> None:
+    for info in under_way(read_info):
+        on_progress(info)
 
 
 def failure(info: dict[str, str]) -> str:

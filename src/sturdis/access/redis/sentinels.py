@@ -33,7 +33,7 @@ class SentinelLinks:
         views = (ask_master(partial(_ask, link), self._name) for link in self._links)
         return place(choose_master(views))
 
-    def agree(self) -> bool:
+    def has_quorum(self) -> bool:
         """Return whether every sentinel reports a quorum for failover (CKQUORUM)."""
         command = ("SENTINEL", "CKQUORUM", self._name)
         return all(replies.text(_ask(link, *command)).startswith("OK") for link in self._links)
@@ -61,10 +61,10 @@ def ask_master(call: Callable[..., Reply], master_name: str) -> dict[str, str]:
 
 def choose_master(views: Iterable[Mapping[str, str]]) -> Mapping[str, str]:
     """Return the view of the master with the highest epoch; empty if no sentinel knows one."""
-    known = [view for view in views if view]
-    ranked = [(replies.number(view, "config-epoch"), place(view)) for view in known]
-    named = election.named_master(ranked)
-    return next((view for view in known if place(view) == named), {})
+    valid_views = [view for view in views if view]
+    ranked = [(replies.number(view, "config-epoch"), place(view)) for view in valid_views]
+    master_address = election.named_master(ranked)
+    return next((view for view in valid_views if place(view) == master_address), {})
 
 
 def place(master: Mapping[str, str]) -> tuple[str, int] | None:
@@ -86,7 +86,7 @@ def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
         TargetError: No Redis answers at the address.
         AccessError: The server refuses the credentials.
     """
-    if found.running and found.address.reaches(found.running.at.host, found.running.at.port):
+    if found.running and found.address.points_to(found.running.at.host, found.running.at.port):
         return found, found.running.at.sentinels
     with Link(client.admitted(found.address), life_seconds=client.LINK_SECONDS) as link:
         if not is_sentinel(client.info(link)):
@@ -120,9 +120,9 @@ def observe(sentinels: Sentinels | None, master: Address) -> SentinelFacts | Non
     replicas: tuple[ReplicaView, ...] = ()
     for sentinel in sentinels.addresses:
         address = replace(master, host=sentinel.host, port=sentinel.port, db=0)
-        view, its_replicas = ask(str(sentinel), address, sentinels.master_name)
+        view, reported_replicas = ask(str(sentinel), address, sentinels.master_name)
         views.append(view)
-        replicas = replicas or its_replicas
+        replicas = replicas or reported_replicas
     return SentinelFacts(sentinels.master_name, tuple(views), replicas)
 
 
@@ -138,21 +138,21 @@ def ask(
     """
     try:
         with Link(client.admitted(address), reply_seconds=SENTINEL_SECONDS) as link:
-            named = ask_master(link.call, master_name)
-            agreement = replies.text(link.call("SENTINEL", "CKQUORUM", master_name))
+            master_fields = ask_master(link.call, master_name)
+            quorum_reply = replies.text(link.call("SENTINEL", "CKQUORUM", master_name))
             entries = replies.array(link.call("SENTINEL", "REPLICAS", master_name))
     except SturdisError as error:
         return SentinelView(name, trouble=error.why), ()
-    master = f"{named['ip']}:{named['port']}" if "ip" in named else ""
+    master = f"{master_fields['ip']}:{master_fields['port']}" if "ip" in master_fields else ""
     # Skip backup processes, which replicate with port 0 and stay in the sentinels' lists forever.
     replicas = tuple(_replica(entry) for entry in entries if fields(entry).get("port") != "0")
-    down_after = replies.number(named, "down-after-milliseconds")
-    epoch = replies.number(named, "config-epoch")
-    return SentinelView(name, "", master, agreement, down_after, epoch), replicas
+    down_after = replies.number(master_fields, "down-after-milliseconds")
+    epoch = replies.number(master_fields, "config-epoch")
+    return SentinelView(name, "", master, quorum_reply, down_after, epoch), replicas
 
 
-def _replica(listed: Reply) -> ReplicaView:
-    replica = fields(listed)
+def _replica(entry: Reply) -> ReplicaView:
+    replica = fields(entry)
     flags = replica.get("flags", "").split(",")
     problems = {
         "it is down": "s_down" in flags or "disconnected" in flags,
@@ -160,8 +160,8 @@ def _replica(listed: Reply) -> ReplicaView:
         "its link to the master is down": replica.get("master-link-status") != "ok",
         "its replica-priority is 0": replica.get("slave-priority") == "0",
     }
-    trouble = next((problem for problem, applies in problems.items() if applies), "")
-    return ReplicaView(str(_address(replica)), trouble)
+    first_problem = next((problem for problem, applies in problems.items() if applies), "")
+    return ReplicaView(str(_address(replica)), first_problem)
 
 
 def _address(entry: Mapping[str, str]) -> Address:
@@ -178,5 +178,5 @@ def _ask(link: ReconnectingLink, *command: str) -> Reply:
 
 def fields(reply: Reply) -> dict[str, str]:
     """Parse a sentinel's field-value reply into a dict, which is empty for an error reply."""
-    words = replies.texts(reply)
-    return dict(zip(words[::2], words[1::2], strict=False))
+    items = replies.texts(reply)
+    return dict(zip(items[::2], items[1::2], strict=False))

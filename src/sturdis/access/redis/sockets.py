@@ -18,14 +18,14 @@ def connect(address: Address) -> socket.socket:
     with TimedRequest(logger, "connect to", address.without_login()):
         try:
             path = address.path
-            opened = system.connect_to(path, CONNECT_SECONDS) if path else _connected_port(address)
+            sock = system.connect_to(path, CONNECT_SECONDS) if path else _connected_port(address)
         except OSError as error:
             raise unreachable(address, error) from error
-        return opened if context is None else tls.wrap(opened, context, address)
+        return sock if context is None else tls.wrap(sock, context, address)
 
 
 def _connected_port(address: Address) -> socket.socket:
-    opened = socket.create_connection((address.host, address.port), CONNECT_SECONDS)
-    opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    return opened
+    sock = socket.create_connection((address.host, address.port), CONNECT_SECONDS)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    return sock

@@ -86,14 +86,14 @@ OTHER_NAME, SELF_SIGNED = (62, 64), (18, 19)
 
 
 def _distrusted(address: Address, error: ssl.SSLCertVerificationError) -> TargetError:
-    do = (
+    advice = (
         "connect with the hostname in the certificate, and pass its CA certificate with --tls-ca "
         "FILE"
     )
     if error.verify_code in OTHER_NAME:
-        do = "pass --tls-server-name with a hostname that is listed in the certificate"
+        advice = "pass --tls-server-name with a hostname that is listed in the certificate"
     elif error.verify_code in SELF_SIGNED:
-        do = (
+        advice = (
             "pass the certificate or its CA with --tls-ca FILE.\n"
             "If the certificate changes regularly, as on Heroku, use --tls-insecure to skip "
             "verification"
@@ -102,14 +102,14 @@ def _distrusted(address: Address, error: ssl.SSLCertVerificationError) -> Target
         "target.tls",
         f"the TLS certificate of {address} is not trusted",
         why=error.verify_message,
-        do=do,
+        do=advice,
     )
 
 
 def refused_certificate(address: Address, why: str) -> TargetError:
     """Build the error for a disconnect during client certificate verification."""
     cert = address.tls.cert if address.tls else None
-    sent = (
+    cert_note = (
         f"The client certificate was {cert}"
         if cert
         else "No client certificate was sent, and the server may require one"
@@ -117,7 +117,7 @@ def refused_certificate(address: Address, why: str) -> TargetError:
     return TargetError(
         "target.tls",
         f"{address} closed the connection while checking the client certificate",
-        why=f"{why}. {sent}",
+        why=f"{why}. {cert_note}",
         do="pass a client certificate with --tls-cert FILE and --tls-key FILE. It must be "
         "signed by a CA that the server trusts",
     )

@@ -31,12 +31,12 @@ def find_masters(named: Address) -> Topology:
     """
     from concurrent.futures import ThreadPoolExecutor
 
-    with Link(named, life_seconds=client.LINK_SECONDS) as link:
-        listed = link.call("CLUSTER", "NODES")
-    if isinstance(listed, ErrorReply):
-        why = f"the server rejected CLUSTER NODES: {listed.text}"
+    with Link(named, life_seconds=client.LINK_SECONDS) as conn:
+        reply = conn.call("CLUSTER", "NODES")
+    if isinstance(reply, ErrorReply):
+        why = f"the server rejected CLUSTER NODES: {reply.text}"
         return Topology((named,), {"the other masters": why}, None)
-    nodes = slots.parse(text(listed))
+    nodes = slots.parse(text(reply))
     masters = sorted(nodes.masters, key=lambda node: node.slots[0].start)
     with ThreadPoolExecutor(AT_ONCE) as pool:
         attempts = list(pool.map(lambda node: _try(named, node), masters))
@@ -54,22 +54,22 @@ def address_of(named: Address, node: Node) -> Address:
     return replace(named, host=host.strip("[]") or named.host, port=int(port or 0), path="")
 
 
-def _try(named: Address, node: Node) -> tuple[Address, str]:
+def _try(seed_address: Address, node: Node) -> tuple[Address, str]:
     """Return a master's working address; or its announced address and why that fails.
 
-    The announced address is tried first, since `named` may reach another node on each connection.
+    The announced address is tried first, since `seed_address` may reach another node on each connection.
     """
-    announced = address_of(named, node)
+    announced = address_of(seed_address, node)
     why = _trouble(announced, node)
-    if why and node.is_here and not _trouble(named, node):
-        return named, ""
+    if why and node.is_myself and not _trouble(seed_address, node):
+        return seed_address, ""
     return announced, why
 
 
 def _trouble(address: Address, node: Node) -> str:
     try:
-        with Link(address, life_seconds=client.REPLY_SECONDS) as link:
-            node_id = link.call("CLUSTER", "MYID")
+        with Link(address, life_seconds=client.REPLY_SECONDS) as conn:
+            node_id = conn.call("CLUSTER", "MYID")
     except (AccessError, TargetError) as error:
         return error.why
     is_other = node_id != node.id.encode() and (

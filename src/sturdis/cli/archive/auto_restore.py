@@ -38,20 +38,20 @@ def running(
     """
     limit_ms = decision.MAX_UNOBSERVED_MS if max_unobserved is None else 1000 * max_unobserved
     if limit_ms > decision.MAX_AGE_MS:
-        longest = units.lasting(decision.MAX_AGE_MS / 1000)
+        max_age = units.lasting(decision.MAX_AGE_MS / 1000)
         output.warning(
-            f"--max-unobserved is limited to {longest}. After a longer outage, nothing is restored "
+            f"--max-unobserved is limited to {max_age}. After a longer outage, nothing is restored "
             "automatically."
         )
     # Without an earlier backup, a wrong address is likelier than a restart.
     if _is_starting(target) and find_last_write_ms(store):
-        output.aside(
+        output.info(
             f"archive: waiting up to {units.lasting(START_SECONDS)} for the server to start"
         )
         clock.wait_for(lambda: not _is_starting(target), START_SECONDS, every=RETRY_SECONDS)
     report = partial(_print_notice, output)
     restorer = AutoRestorer(at_address(target), store, report, program, round(limit_ms))
-    output.aside("archive: jobs that are lost in a restart or failover are restored automatically")
+    output.info("archive: jobs that are lost in a restart or failover are restored automatically")
     with restorer.running():
         yield restorer
 
@@ -74,7 +74,7 @@ def _print_notice(output: Output, notice: Notice) -> None:
         text = "archive: reading the lost jobs from the backup"
         if notice.total:
             text = f"archive: restoring job {notice.restored:,} of {notice.total:,}"
-        output.event({"event": "archive-auto-restore-progress", **values}, text)
+        output.print_event({"event": "archive-auto-restore-progress", **values}, text)
         return
     lines = [f"archive: {notice.summary}", *(f"  {detail}" for detail in notice.details)]
-    output.event({"event": "archive-auto-restore", **values}, "\n".join(lines))
+    output.print_event({"event": "archive-auto-restore", **values}, "\n".join(lines))

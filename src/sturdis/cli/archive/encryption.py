@@ -59,9 +59,9 @@ def _coverage(store: Store) -> Coverage | None:
 
 
 def _earlier(period: EarlierKeys) -> str:
-    given = "" if period.is_given else ". It was not given, so they are neither checked nor pruned"
+    suffix = "" if period.is_given else ". It was not given, so they are neither checked nor pruned"
     keys = " or ".join(period.recipients)
-    return f"restore points before {shown_time(period.until_ms)} need the key of {keys}{given}"
+    return f"restore points before {shown_time(period.until_ms)} need the key of {keys}{suffix}"
 
 
 def _plain(coverage: Coverage, store: str) -> str:

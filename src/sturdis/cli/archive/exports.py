@@ -102,7 +102,7 @@ def _serving(output: Output, exporter: Exporter, host: str, port: int) -> Iterat
     with MetricsServer(listener, exporter.samples) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://{host}:{listener.getsockname()[1]}/metrics"
-        output.event({"event": "archive-metrics", "url": url}, f"archive: metrics at {url}")
+        output.print_event({"event": "archive-metrics", "url": url}, f"archive: metrics at {url}")
         try:
             yield
         finally:
@@ -115,27 +115,31 @@ def _printing(output: Output) -> Callable[[Notice], None]:
     def show(notice: Notice) -> None:
         match notice:
             case Exported(record=record, is_first=is_first) if output.json:
-                daily = cost_values(cost.estimate(record)) if is_first else {}
-                output.value({"event": "archive-exported", **record_values(record), **daily})
+                daily_cost = cost_values(cost.estimate(record)) if is_first else {}
+                output.print_json(
+                    {"event": "archive-exported", **record_values(record), **daily_cost}
+                )
             case Exported(record=record, is_first=is_first):
                 if is_first:
-                    stored = f"archive: an export is stored: {content(record)}"
-                    covered = screen.fields(limits(record), screen.INDENT)
+                    headline = f"archive: an export is stored: {content(record)}"
+                    limits_text = screen.fields(limits(record), screen.INDENT)
                     per_job = cost.OF_NEW_JOB if record.is_journaled else cost.OF_CHANGED_JOB
-                    output.aside(
-                        screen.lines(stored, covered, cost_text(cost.estimate(record), per_job))
+                    output.info(
+                        screen.lines(
+                            headline, limits_text, cost_text(cost.estimate(record), per_job)
+                        )
                     )
             case Lost(what=what) if output.json:
-                output.value({"event": "archive-lost", "what": what})
+                output.print_json({"event": "archive-lost", "what": what})
             case Missed(what=what) if output.json:
-                output.value({"event": "archive-gap", "what": what})
+                output.print_json({"event": "archive-gap", "what": what})
             case Lost(what=what):
-                output.aside(screen.advice(what, "warning:", stream=sys.stderr))
+                output.info(screen.advice(what, "warning:", stream=sys.stderr))
             case Missed(what=what):
                 output.warning(what)
             case notices.Proven(proof=proof) if not output.json:
                 verdict = "restore test " + ("failed: " if proof.differences else "passed: ")
-                output.aside(f"archive: {verdict}{describe_proof(proof)}")
+                output.info(f"archive: {verdict}{describe_proof(proof)}")
             case _:
                 show_other(notice)
 

@@ -64,37 +64,39 @@ def log_command(
         )
     queue_name = os.fsencode(queue or "")
 
-    def is_wanted(command: "StreamCommand") -> bool:
+    def matches_filters(command: "StreamCommand") -> bool:
         if name is None:
             is_selected = command.name not in NOISE
         else:
             is_selected = command.name == os.fsencode(name.upper())
         return (
             is_selected
-            and (queue is None or command.is_of_queue(queue_name))
-            and (job is None or command.names_job(os.fsencode(job), queue_name))
+            and (queue is None or command.affects_queue(queue_name))
+            and (job is None or command.references_job(os.fsencode(job), queue_name))
         )
 
     read = log.log if wants_commands or output.json else log.summarised
-    for entry in log.accidents(store) if accidents else read(store, is_wanted):
+    for entry in log.accidents(store) if accidents else read(store, matches_filters):
         if not isinstance(entry, Event):
-            output.value(_logged_values(entry)) if output.json else output.text(_logged_text(entry))
+            output.print_json(_logged_values(entry)) if output.json else output.text(
+                _logged_text(entry)
+            )
         elif not (queue and entry.base) or (b":" + entry.base).endswith(b":" + queue_name):
             line = f"{shown_time(entry.time_ms)}  {entry.position:>21}  {entry}"
-            output.value(entry.values()) if output.json else output.text(line)
+            output.print_json(entry.values()) if output.json else output.text(line)
 
 
 def _logged_values(entry: "Logged") -> dict[str, object]:
-    words = [word.decode(errors="backslashreplace") for word in entry.command.words]
+    args = [arg.decode(errors="backslashreplace") for arg in entry.command.words]
     return {
         "time_ms": entry.time_ms, "position": entry.position, "db": entry.command.db,
-        "command": words,
+        "command": args,
     }  # fmt: skip
 
 
 def _logged_text(entry: "Logged") -> str:
     from sturdis.data.archive.layout import shown_time
 
-    words = (word.decode(errors="backslashreplace") for word in entry.command.words)
-    shown = " ".join(units.printable(word) for word in words)
-    return f"{shown_time(entry.time_ms)}  {entry.position:>21}  {shown}"
+    args = (arg.decode(errors="backslashreplace") for arg in entry.command.words)
+    command_line = " ".join(units.printable(arg) for arg in args)
+    return f"{shown_time(entry.time_ms)}  {entry.position:>21}  {command_line}"

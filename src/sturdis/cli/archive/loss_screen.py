@@ -34,7 +34,7 @@ def table(losses: Sequence[Loss], *, is_numbered: bool = False) -> str:
         (
             str(number), loss.short_id, utc(loss.time_ms), loss.cause,
             "unknown" if loss.jobs is None else f"{loss.jobs:,}",
-            units.listed([queue.short for queue in loss.queues], SHOWN_QUEUES) or "unknown",
+            units.listed([queue.short_name for queue in loss.queues], SHOWN_QUEUES) or "unknown",
         )
         for number, loss in enumerate(losses, start=1)
     )  # fmt: skip
@@ -55,10 +55,12 @@ def remark(loss: Loss) -> str:
 
 def restore_command(loss: Loss, advice: Advice, options: Sequence[str] = ()) -> str:
     """Return the command that restores a loss. An eviction in Kubernetes takes several lines."""
-    into = (lost_jobs.target_for(advice.target, loss.queues), *advice.options)
+    target_args = (lost_jobs.target_for(advice.target, loss.queues), *advice.options)
     return "\n".join(
         dict.fromkeys(
-            lost_jobs.loss_command(advice.store, part.point, part.named_queues, into, options)
+            lost_jobs.loss_command(
+                advice.store, part.point, part.named_queues, target_args, options
+            )
             for part in reversed(_addressed(loss, advice))
         )
     )

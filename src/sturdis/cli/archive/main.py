@@ -63,7 +63,7 @@ def status_command(output: Output, source: Source) -> int:
     from sturdis.cli.archive import results as backup
     from sturdis.data.archive.kinds import open_backup
 
-    target = source.server_if_known(output, "status")
+    target = source.resolve_optional_server(output, "status")
     return backup.status(output, open_backup(source.store), target, source.store)
 
 
@@ -190,12 +190,14 @@ def snapshot_command(output: Output, store: str, server: str | None) -> None:
     from sturdis.data.archive.layout import shown_time
     from sturdis.data.restore import snapshot
 
-    stored = snapshot.make(store, server, show_copying)
+    result = snapshot.make(store, server, show_copying)
     if output.json:
-        output.value({"time_ms": stored.time_ms, "size": stored.size, "segments": stored.segments})
-    elif stored.segments:
-        size = units.human_bytes(stored.size)
-        text = f"Stored a snapshot of {size}, as of {shown_time(stored.time_ms)}"
+        output.print_json(
+            {"time_ms": result.time_ms, "size": result.size, "segments": result.segments}
+        )
+    elif result.segments:
+        size = units.human_bytes(result.size)
+        text = f"Stored a snapshot of {size}, as of {shown_time(result.time_ms)}"
         output.text(screen.headline(text, "green"))
     else:
         output.text(
@@ -235,15 +237,15 @@ def prune_command(
     if (keep is None) == (days is None) or keep == 0:
         why = "exactly one of --keep and --days is required, with a value greater than zero"
         preview = PLAIN.sturdis("archive", "prune", "--keep", "30d", "--dry-run", store)
-        do = f"pass how long to keep restore points, for example:\n  {preview}"
-        raise UsageError("usage", "the retention period is missing or invalid", why=why, do=do)
+        advice = f"pass how long to keep restore points, for example:\n  {preview}"
+        raise UsageError("usage", "the retention period is missing or invalid", why=why, do=advice)
     retention_option = (
         ("--days", f"{days:g}")
         if keep is None
         else ("--keep", f"{keep:f}".rstrip("0").rstrip(".") + "s")
     )
 
-    def plan(expired: "Expired") -> str:
+    def format_plan(expired: "Expired") -> str:
         size, since = units.human_bytes(expired.size), shown_time(expired.since_ms)
         if not expired.objects:
             return screen.headline(
@@ -256,18 +258,20 @@ def prune_command(
             screen.paragraph(f"Only restore points before {since} need them."),
         )
 
-    def agree(expired: "Expired") -> None:
-        output.aside(plan(expired))
-        again = PLAIN.sturdis("archive", "prune", *retention_option, "--yes", store)
-        do = f"to remove them without being asked, run:\n  {again}"
-        cli_output.ask("Remove them?", yes=yes, refused="nothing was removed", do=do)
+    def confirm(expired: "Expired") -> None:
+        output.info(format_plan(expired))
+        rerun_command = PLAIN.sturdis("archive", "prune", *retention_option, "--yes", store)
+        advice = f"to remove them without being asked, run:\n  {rerun_command}"
+        cli_output.ask("Remove them?", yes=yes, refused="nothing was removed", do=advice)
 
     days = days or (keep or 0) * 1000 / DAY_MS
-    expired = backup.prune(output, open_backup(store), days, agree, dry_run=dry_run)
+    expired = backup.prune(output, open_backup(store), days, confirm, dry_run=dry_run)
     if output.json:
         removed = {"removed": len(expired.objects), "bytes": expired.size}
-        kept = msgspec.to_builtins(expired.kept)
-        output.value(removed | {"since_ms": expired.since_ms, "dry_run": dry_run, "kept": kept})
+        retained_groups = msgspec.to_builtins(expired.kept)
+        output.print_json(
+            removed | {"since_ms": expired.since_ms, "dry_run": dry_run, "kept": retained_groups}
+        )
         return
     files, size = units.counted(len(expired.objects), "file"), units.human_bytes(expired.size)
     removed_text = screen.headline(f"Removed {files} ({size})", "green")
@@ -278,7 +282,7 @@ def prune_command(
     )
     output.text(
         screen.sections(
-            removed_text if expired.objects and not dry_run else plan(expired),
+            removed_text if expired.objects and not dry_run else format_plan(expired),
             screen.lines(*map(screen.paragraph, notes)),
             screen.DRY_RUN if dry_run else "",
         )

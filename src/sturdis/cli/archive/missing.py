@@ -105,20 +105,22 @@ def command(
 
     policy = Policy(flags["include_removed"], flags["new_ids"], flags["rerun_active"])
     request = missing.MissingRequest(store, clock.now_ms() - round(1000 * since), server, policy)
-    is_of_up = click.get_current_context().get_parameter_source("store") is ParameterSource.DEFAULT
-    reached, advice, backup = None, Advice(store), open_backup(store)
-    if target is not None or is_of_up:
+    uses_local_backup = (
+        click.get_current_context().get_parameter_source("store") is ParameterSource.DEFAULT
+    )
+    live_server, advice, backup = None, Advice(store), open_backup(store)
+    if target is not None or uses_local_backup:
         target_request = reach.server(output, target, "archive", "missing", store)
-        reached = at_address(target_request, reads_only=True)
-        advice = Advice.of(store, reached)
+        live_server = at_address(target_request, reads_only=True)
+        advice = Advice.from_server(store, live_server)
     with signals.unwinding():
         if backup.kind == "exports":
-            report = missing_exports.search(backup.store, request, reached, export)
-        elif reached is None:
+            report = missing_exports.search(backup.store, request, live_server, export)
+        elif live_server is None:
             report = missing.search(request, None, export, show_copying)
         else:
-            reached.require_one_server("archive missing", "omit the address")
-            with reached.link() as live:
+            live_server.require_one_server("archive missing", "omit the address")
+            with live_server.link() as live:
                 wait_for_archiver(output, store, live)  # only the stream shows the latest deletions
                 report = missing.search(request, live, export, show_copying)
     _print(output, report, export, advice)
@@ -128,7 +130,7 @@ def command(
 def _print(output: Output, report: "Report", export: Path | None, advice: "Advice") -> None:
     if output.json:
         groups = [_values(group, ids) for group, ids in report.ids.items()]
-        output.value([*groups, *_unlisted(report)])
+        output.print_json([*groups, *_unlisted(report)])
     else:
         output.text(_text(report, export, advice))
 
@@ -147,7 +149,7 @@ def _unlisted(report: "Report") -> "Iterator[dict[str, object]]":
 
     Those losses are older than `--since`, were added again, or concern keys outside queues.
     """
-    listed = {(group.queue, group.gap.cause) for group in report.ids}
+    listed_keys = {(group.queue, group.gap.cause) for group in report.ids}
     for loss in report.losses:
         values = {
             "since_ms": loss.time_ms, "until_ms": loss.time_ms, "prefix": "", "queue": "", "db": 0,
@@ -156,7 +158,7 @@ def _unlisted(report: "Report") -> "Iterator[dict[str, object]]":
         if not loss.queues:
             yield values
         for jobs in loss.queues:
-            if (jobs.name, loss.cause) not in listed:
+            if (jobs.name, loss.cause) not in listed_keys:
                 queue = {"prefix": jobs.prefix, "queue": jobs.queue, "db": jobs.db}
                 yield values | queue | {"jobs": jobs.jobs}
 
@@ -170,17 +172,17 @@ def _text(report: "Report", export: Path | None, advice: "Advice") -> str:
     elif report.has_missing:
         headline = screen.headline("Data is missing", "red")
     else:
-        nothing = "No jobs are missing any more" if outcomes else "No jobs are missing"
-        headline = screen.headline(nothing, "green")
+        message = "No jobs are missing any more" if outcomes else "No jobs are missing"
+        headline = screen.headline(message, "green")
     schedulers = (
-        f"Missing schedulers in {queue.short}: {_ids(names)}"
+        f"Missing schedulers in {queue.short_name}: {_ids(names)}"
         for queue, names in [*report.schedulers.items()][:MOST_LINES]
     )
-    where = (advice.store, advice.target, advice.options)
-    losses = (f"{loss}: {loss.advice(*where)}" for loss in report.losses)
-    saved = ""
+    advice_args = (advice.store, advice.target, advice.options)
+    losses = (f"{loss}: {loss.format_advice(*advice_args)}" for loss in report.losses)
+    saved_hint = ""
     if report.saved is not None:
-        saved = screen.suggestion(
+        saved_hint = screen.suggestion(
             f"Saved {units.counted(report.saved, 'job')}, with schedulers and settings. To restore "
             "them, run:",
             PLAIN.sturdis("queues", "restore", "--target", "ADDRESS", str(export)),
@@ -190,7 +192,7 @@ def _text(report: "Report", export: Path | None, advice: "Advice") -> str:
         *_tables(report),
         screen.lines(*map(screen.paragraph, schedulers)),
         *(screen.advice(units.capitalized(problem)) for problem in (*report.problems, *losses)),
-        screen.lines(*map(screen.paragraph, fate_lines(outcomes) if export else ()), saved),
+        screen.lines(*map(screen.paragraph, fate_lines(outcomes) if export else ()), saved_hint),
     )
 
 
@@ -202,20 +204,20 @@ def _tables(report: "Report") -> "Iterator[str]":
 
     for gap, groups in groupby(report.ids.items(), lambda pair: pair[0].gap):
         since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
-        when = f"Lost between {since} and {until}:"
+        heading = f"Lost between {since} and {until}:"
         if gap.since_ms == gap.until_ms or gap.cause != "restart":
-            when = f"Lost in the {gap.cause} seen at {since}:"
+            heading = f"Lost in the {gap.cause} seen at {since}:"
         rows = [
-            (group.queue.short, group.state, f"{len(ids):,}", RAN[group.ran], _ids(ids))
+            (group.queue.short_name, group.state, f"{len(ids):,}", RAN[group.ran], _ids(ids))
             for group, ids in groups
         ]
-        more = units.counted(len(rows[MOST_LINES:]), "more row")
+        hidden_rows = units.counted(len(rows[MOST_LINES:]), "more row")
         yield screen.lines(
-            screen.paragraph(when),
+            screen.paragraph(heading),
             screen.table(
                 ("queue", "state", "jobs", "ran", "IDs"), rows[:MOST_LINES], right={"jobs"}
             ),
-            f"Not shown: {more}. Use --json to list all." if rows[MOST_LINES:] else "",
+            f"Not shown: {hidden_rows}. Use --json to list all." if rows[MOST_LINES:] else "",
         )
 
 

@@ -58,12 +58,12 @@ def printing(
     def show(notice: Notice) -> None:
         if isinstance(notice, notices.Stored):
             if output.json and segments:
-                stored = structs.asdict(notice.position)
-                output.value({"event": EVENTS[type(notice)]} | stored, err=err)
+                position = structs.asdict(notice.position)
+                output.print_json({"event": EVENTS[type(notice)]} | position, err=err)
         elif output.json:
-            output.value({"event": EVENTS[type(notice)]} | to_builtins(notice), err=err)
+            output.print_json({"event": EVENTS[type(notice)]} | to_builtins(notice), err=err)
         else:
-            output.aside(f"archive: {_sentence(notice)}")
+            output.info(f"archive: {_sentence(notice)}")
 
     return show
 
@@ -83,12 +83,12 @@ def cost_values(estimate: "Estimate") -> dict[str, object]:
 def cost_text(estimate: "Estimate", of_each_job: int = 0) -> str:
     """Format a backup's estimated daily storage requests and Redis commands."""
     commands = estimate.commands
-    more = f" (plus {of_each_job} per job)" if of_each_job else ""
+    per_job_note = f" (plus {of_each_job} per job)" if of_each_job else ""
     loads = (
         ("Idle", _format_requests(estimate.idle)),
         ("A few jobs a second", _format_requests(estimate.steady)),
         ("Busy", _format_requests(estimate.busy)),
-        ("Redis commands", f"{commands.idle:,} if idle, {commands.busy:,} if busy{more}"),
+        ("Redis commands", f"{commands.idle:,} if idle, {commands.busy:,} if busy{per_job_note}"),
     )
     return screen.lines("archive: estimated daily load", screen.fields(loads, screen.INDENT))
 
@@ -130,8 +130,8 @@ def _sentence(notice: Notice) -> str:
             behind = paint("falling behind", "red", sys.stderr)
             return _with_reason(f"{behind}, retrying: {what}", why)
         case notices.Recovered(seconds=seconds):
-            again = paint("up to date", "green", sys.stderr)
-            return f"{again} again, after {units.lasting(seconds)}"
+            status = paint("up to date", "green", sys.stderr)
+            return f"{status} again, after {units.lasting(seconds)}"
         case (
             notices.Failed()
             | notices.RestoreLimited()

@@ -36,7 +36,7 @@ class Source:
         """Resolve the target server for an `archive` subcommand."""
         return self.reach.server(output, self.target, "archive", verb, self.store)
 
-    def server_if_known(self, output: Output, verb: str) -> "TargetRequest | None":
+    def resolve_optional_server(self, output: Output, verb: str) -> "TargetRequest | None":
         """Resolve the target server, or return None if only a backup location was given."""
         return self.server(output, verb) if self.target is not None or self.is_of_up else None
 
@@ -58,7 +58,7 @@ def source_options(
 
     def decorate(command: Command) -> Command:
         @functools.wraps(command)
-        def gathered(
+        def wrapper(
             *arguments: Any, store: str, target: str | None, reach: ReachOptions, **options: Any
         ) -> Any:
             origin = click.get_current_context().get_parameter_source("store")
@@ -66,7 +66,7 @@ def source_options(
             return command(*arguments, source=source, **options)
 
         argument = click.argument("store", metavar="STORE") if needs_store else store_argument
-        decorated = key_option(reach_options(argument(gathered)))
+        decorated = key_option(reach_options(argument(wrapper)))
         return cluster_options(decorated) if in_cluster else decorated
 
     return decorate

@@ -40,31 +40,35 @@ def status(output: Output, backup: Backup, target: TargetRequest | None, address
     with spinner("Comparing the backup with the server" if target else "Reading the backup"):
         result = backup.status(at_address(target, reads_only=True) if target else None)
     if not output.json:
-        typed = replace(result, advice=replace(result.advice, store=address or str(backup.store)))
-        output.text(status_screen.text(backup, typed, has_server=target is not None))
+        display_result = replace(
+            result, advice=replace(result.advice, store=address or str(backup.store))
+        )
+        output.text(status_screen.text(backup, display_result, has_server=target is not None))
         return CHECK_FAILED if result.problems else OK
     records = {"proof": result.proof, "faults": result.faults}
     values = msgspec.to_builtins(records | {"auto_restores": result.auto_restores}) | {
-        "notes": [*result.notes, *result.habits()],
+        "notes": [*result.notes, *result.iter_drain_hints()],
         "stored_until_ms": result.stored_until_ms,
         "open_losses": [loss_screen.values(loss, result.advice) for loss in result.losses],
         "stuck": [*map(loss_screen.stuck_values, result.stuck)],
     }
-    checked = {"problems": result.problems, "server_checked": target is not None}
-    output.value({**result.values, **values, **archive_encryption.values(backup.store), **checked})
+    check_fields = {"problems": result.problems, "server_checked": target is not None}
+    output.print_json(
+        {**result.values, **values, **archive_encryption.values(backup.store), **check_fields}
+    )
     return CHECK_FAILED if result.problems else OK
 
 
 def list_points(output: Output, backup: Backup) -> int:
     """Print the available restore points and return the exit code."""
-    earlier, found = backup.points(0 if output.json else SHOWN)
-    points = [*found]
+    hidden_count, recent_points = backup.points(0 if output.json else SHOWN)
+    points = [*recent_points]
     if output.json:
-        output.value([point.values for point in points])
+        output.print_json([point.values for point in points])
         return OK
-    total = earlier + len(points)
+    total = hidden_count + len(points)
     headline = f"The backup has {_counted(backup, total)}" if total else "The backup is empty"
-    hidden = f"Not shown: {earlier:,} earlier. Use --json to list all." if earlier else ""
+    hidden = f"Not shown: {hidden_count:,} earlier. Use --json to list all." if hidden_count else ""
     table = screen.lines(_table(points), screen.paragraph(hidden))
     output.text(screen.sections(screen.headline(headline), table, *_problems(points)))
     return OK
@@ -114,7 +118,7 @@ def verify(output: Output, backup: Backup) -> int:
         text = f"No damage found in {_counted(backup, len(points))}"
         status, headline = OK, screen.headline(text, "green")
     text = screen.sections(headline, _table(points, with_result=True), *_problems(points))
-    output.answer([point.values for point in points], text)
+    output.print_result([point.values for point in points], text)
     return status
 
 
@@ -125,10 +129,12 @@ def prove(output: Output, backup: Backup, target: TargetRequest, program: str | 
     result = of_backup(backup, target, program, show_copying)
     if result.differences:
         headline = screen.headline(units.capitalized(result.description), "red")
-        output.answer(result.values, screen.lines(headline, *map(screen.item, result.differences)))
+        output.print_result(
+            result.values, screen.lines(headline, *map(screen.item, result.differences))
+        )
         return CHECK_FAILED
     passed = screen.headline(f"Restore test passed: {result.description}", "green")
-    output.answer(result.values, passed)
+    output.print_result(result.values, passed)
     # The restore test also passes on an emptied server, so warn about lost jobs separately.
     for loss in [loss for loss in backup.status().losses if loss.is_certain][-SHOWN_UNKNOWN:]:
         output.warning(
@@ -177,13 +183,13 @@ def accept_losses(output: Output, backup: Backup, address: str, typed: Sequence[
         **({"losses": []} if backup.kind == "stream" else {}),
     }
     for point, names in by_point.items():
-        queues = [name for some in names for name in some] if all(names) else []
+        queues = [name for part_queues in names for name in part_queues] if all(names) else []
         for name, value in backup.accept(queues, point).values.items():
-            before = values.get(name)
-            if isinstance(before, list | tuple) and isinstance(value, list | tuple):
-                values[name] = [*before, *value]
+            previous = values.get(name)
+            if isinstance(previous, list | tuple) and isinstance(value, list | tuple):
+                values[name] = [*previous, *value]
             else:
-                values[name] = value or before
+                values[name] = value or previous
     values["ids"] = [loss.short_id for loss in losses]
     lines = [f"{loss.short_id}: {loss.description}" for loss in losses]
     _print_accepted(output, backup, Accepted(lines, values))
@@ -201,4 +207,4 @@ def _print_accepted(
     jobs = units.counted(len(stuck), "parent job or scheduler", "parent jobs or schedulers")
     cleared = f"Cleared the alert for {jobs} that a restore left stuck." if stuck else ""
     values = {**result.values, "stuck": [*map(loss_screen.stuck_values, stuck)]}
-    output.answer(values, screen.sections(text, screen.paragraph(cleared)))
+    output.print_result(values, screen.sections(text, screen.paragraph(cleared)))

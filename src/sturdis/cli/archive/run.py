@@ -181,17 +181,17 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
         options["every"] = THRIFTY_SECONDS
     options["beat"] = _beat(options.pop("heartbeat"))
     options["expect"] = checked(output, options["expect"])
-    restoring: AbstractContextManager[AutoRestorer | None] = nullcontext()
+    restorer_context: AbstractContextManager[AutoRestorer | None] = nullcontext()
     max_unobserved = options.pop("max_unobserved")
     if options.pop("auto_restore"):
         from sturdis.cli.archive import auto_restore
 
         target = source.server(output, "run")
-        restoring = auto_restore.running(
+        restorer_context = auto_restore.running(
             output, target, source.store, policy.server, max_unobserved
         )
-    with restoring as restorer:
-        listener = restorer.hear if restorer else lambda _notice: None
+    with restorer_context as restorer:
+        listener = restorer.on_notice if restorer else lambda _notice: None
         options["listener"] = listener
         if not exports and _follow_if_possible(output, source, maintenance, options):
             return
@@ -205,12 +205,12 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
         )  # fmt: skip
 
 
-def _beat(typed: str | None) -> "Beat | None":
-    if (url := heartbeat_url(typed, HEARTBEAT_VARIABLE)) is None:
+def _beat(option_value: str | None) -> "Beat | None":
+    if (url := heartbeat_url(option_value, HEARTBEAT_VARIABLE)) is None:
         return None
     from sturdis.health.watch.notify.delivery import Webhook
 
-    return Webhook(url, "the URL of the heartbeat").beat
+    return Webhook(url, "the URL of the heartbeat").send_heartbeat
 
 
 def _follow_if_possible(
@@ -233,9 +233,9 @@ def _follow_if_possible(
             raise error from None
         reason = f"{error.what} ({error.why})" if is_new else f"{store} is a backup in export mode"
         text = f"archive: {reason}, so only the queues are backed up, as with --exports"
-        output.event({"event": "archive-kind", "kind": "exports", "why": reason}, text)
+        output.print_event({"event": "archive-kind", "kind": "exports", "why": reason}, text)
         if is_new and error.code in UNSAFE_STREAM:
-            output.aside(f"archive: for replication mode, {error.do}, and use a new location")
+            output.info(f"archive: for replication mode, {error.do}, and use a new location")
         if click.get_current_context().get_parameter_source("every") is not ParameterSource.DEFAULT:
             output.warning(
                 "--every is ignored. Pass it with --exports to set the time between exports."
@@ -297,16 +297,16 @@ def _printing(
     from sturdis.data.archive import cost
     from sturdis.data.archive.notices import Followed
 
-    show, has_begun = printing(output, segments=True), False
+    show, has_started = printing(output, segments=True), False
 
     def notify(notice: "Notice") -> None:
-        nonlocal has_begun
+        nonlocal has_started
         show(notice)
         listener(notice)
-        if isinstance(notice, Followed) and not has_begun:
-            has_begun, estimate = True, cost.of_stream(every)
+        if isinstance(notice, Followed) and not has_started:
+            has_started, estimate = True, cost.of_stream(every)
             values = {"event": "archive-cost", **cost_values(estimate)}
-            output.event(values, cost_text(estimate))
+            output.print_event(values, cost_text(estimate))
 
     return notify
 
@@ -329,8 +329,10 @@ EXCLUDES = {
 
 
 def _refuse_ineffective(values: Mapping[str, object]) -> None:
-    given = {name for name, value in values.items() if value is not None and value is not False}
-    if {"exports", "max_loss"} <= given:
+    passed_options = {
+        name for name, value in values.items() if value is not None and value is not False
+    }
+    if {"exports", "max_loss"} <= passed_options:
         raise UsageError(
             "usage",
             "--max-loss cannot be combined with --exports",
@@ -341,14 +343,14 @@ def _refuse_ineffective(values: Mapping[str, object]) -> None:
     reasons = {
         option: f"it requires {_flag(required)}"
         for option, required in NEEDS.items()
-        if required not in given
+        if required not in passed_options
     }
-    for name in given & EXCLUDES.keys():
+    for name in passed_options & EXCLUDES.keys():
         reasons |= dict.fromkeys(EXCLUDES[name], f"{_flag(name)} was also given")
     reasons |= {
         name: "its value is zero" for name in ("keep", "snapshot_every") if values[name] == 0
     }
-    if ineffective := sorted(given & reasons.keys()):
+    if ineffective := sorted(passed_options & reasons.keys()):
         flag, why = _flag(ineffective[0]), reasons[ineffective[0]]
         raise UsageError("usage", f"{flag} would have no effect", why=why, do=f"remove {flag}")
 

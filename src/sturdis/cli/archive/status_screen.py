@@ -40,24 +40,32 @@ def text(backup: Backup, status: Status, *, has_server: bool) -> str:
         ("Restore test", _restore_test(status.proof)),
         ("Encryption", encryption.summary(backup.store)),
     )
-    recent = [record for record in status.auto_restores if record.is_recent(clock.now_ms())]
-    certain = [loss for loss in status.losses if loss.is_certain]
-    open_ids = {part.short_id for loss in certain for part in (loss, *loss.parts)}
+    recent_restores = [
+        record for record in status.auto_restores if record.is_recent(clock.now_ms())
+    ]
+    certain_losses = [loss for loss in status.losses if loss.is_certain]
+    open_ids = {part.short_id for loss in certain_losses for part in (loss, *loss.parts)}
     # Show why an automatic restore was skipped next to the manual restore command.
     unrestored = [
         record
-        for record in recent
-        if (record.needs_person or record.state == "started") and open_ids & {*record.losses}
+        for record in recent_restores
+        if (record.needs_manual_action or record.state == "started") and open_ids & {*record.losses}
     ]
     # Any jobs that these restores skipped have since been restored or acknowledged.
-    settled = (replace(record, may_have_run=0) for record in recent if record not in unrestored)
-    others = map(_auto_restore, settled)
-    notes = (*encryption.notes(backup.store), *others, *_notes(status, has_server=has_server))
+    resolved_restores = (
+        replace(record, may_have_run=0) for record in recent_restores if record not in unrestored
+    )
+    restore_notes = map(_auto_restore, resolved_restores)
+    notes = (
+        *encryption.notes(backup.store),
+        *restore_notes,
+        *_notes(status, has_server=has_server),
+    )
     return screen.sections(
         _headline(status, has_server=has_server),
         screen.fields(fields),
         loss_screen.faults_text(status.faults, "problem"),
-        *_losses(certain, unrestored, status.advice),
+        *_losses(certain_losses, unrestored, status.advice),
         loss_screen.stuck_text(status.stuck_problems),
         *_uncertain([loss for loss in status.losses if not loss.is_certain], status.advice),
         loss_screen.notes_text(notes),
@@ -67,14 +75,12 @@ def text(backup: Backup, status: Status, *, has_server: bool) -> str:
 def _headline(status: Status, *, has_server: bool) -> str:
     codes = {fault.code for fault in status.faults}
     healthy = "is current" if has_server else "has no known problems"
-    state = next((words for code, words in _STATES.items() if code in codes), healthy)
-    joint = "and" if codes else "but"
-    if certain := [loss for loss in status.losses if loss.is_certain]:
-        state += (
-            f", {joint} Redis has lost {'jobs' if any(loss.jobs for loss in certain) else 'data'}"
-        )
+    state = next((label for code, label in _STATES.items() if code in codes), healthy)
+    conjunction = "and" if codes else "but"
+    if certain_losses := [loss for loss in status.losses if loss.is_certain]:
+        state += f", {conjunction} Redis has lost {'jobs' if any(loss.jobs for loss in certain_losses) else 'data'}"
     elif status.stuck_problems:
-        state += f", {joint} some jobs are stuck after a restore"
+        state += f", {conjunction} some jobs are stuck after a restore"
     return screen.headline(f"The backup {state}", "red" if status.problems else "green")
 
 
@@ -100,14 +106,16 @@ def _losses(losses: Sequence[Loss], unrestored: Sequence[AutoRestore], advice: A
     if not losses:
         return []
     remarks = (*map(loss_screen.remark, losses), *map(_auto_restore, unrestored))
-    restore = (_restore_command(loss, advice) for loss in losses)
-    accept = [loss_screen.accept_command(loss, advice) for loss in losses if loss.is_recorded]
+    restore_commands = (_restore_command(loss, advice) for loss in losses)
+    accept_commands = [
+        loss_screen.accept_command(loss, advice) for loss in losses if loss.is_recorded
+    ]
     return [
         loss_screen.table(losses),
         screen.lines(
             *map(screen.paragraph, remarks),
-            screen.suggestion("Restore them:", *restore),
-            screen.suggestion("If this was intended:", *accept) if accept else "",
+            screen.suggestion("Restore them:", *restore_commands),
+            screen.suggestion("If this was intended:", *accept_commands) if accept_commands else "",
         ),
     ]
 
@@ -120,31 +128,31 @@ def _restore_command(loss: Loss, advice: Advice) -> str:
 
 
 def _uncertain(losses: Sequence[Loss], advice: Advice) -> Iterator[str]:
-    if not (shown := losses[-SHOWN_UNCERTAIN:]):
+    if not (recent_losses := losses[-SHOWN_UNCERTAIN:]):
         return
-    hidden = units.counted(len(losses) - len(shown), "earlier deletion")
+    hidden = units.counted(len(losses) - len(recent_losses), "earlier deletion")
     yield screen.lines(
         screen.headline("Possible losses, which raise no alert", "yellow"),
-        loss_screen.table(shown),
+        loss_screen.table(recent_losses),
         screen.paragraph(f"Not shown: {hidden}. Use --json to list all.")
-        if len(losses) > len(shown)
+        if len(losses) > len(recent_losses)
         else "",
     )
-    restore = (_restore_command(loss, advice) for loss in shown)
-    accept = (loss_screen.accept_command(loss, advice) for loss in shown)
+    restore_commands = (_restore_command(loss, advice) for loss in recent_losses)
+    accept_commands = (loss_screen.accept_command(loss, advice) for loss in recent_losses)
     yield screen.lines(
-        *(screen.paragraph(loss_screen.remark(loss)) for loss in shown),
-        screen.suggestion("The backup keeps these jobs. To restore them, run:", *restore),
-        screen.suggestion("To let them be pruned, run:", *accept),
+        *(screen.paragraph(loss_screen.remark(loss)) for loss in recent_losses),
+        screen.suggestion("The backup keeps these jobs. To restore them, run:", *restore_commands),
+        screen.suggestion("To let them be pruned, run:", *accept_commands),
     )
 
 
 def _notes(status: Status, *, has_server: bool) -> Iterator[str]:
-    yield from (*status.notes, *status.habits())
+    yield from (*status.notes, *status.iter_drain_hints())
     advice, proof = status.advice, status.proof
     if not has_server:
-        command = advice.archive("status")
+        command = advice.build_archive_command("status")
         yield f"the backup was not compared with the server. To do that, run:\n  {command}"
     is_advised = any(fault.code == "unproven" for fault in status.faults)
     if not is_advised and (proof is None or (proof.damaged_chain and proof.differences)):
-        yield f"to test a restore, run:\n  {advice.archive('prove')}"
+        yield f"to test a restore, run:\n  {advice.build_archive_command('prove')}"

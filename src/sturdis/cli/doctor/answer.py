@@ -64,12 +64,14 @@ class Answer:
 
     def __init__(self, result: Diagnoses) -> None:
         self.result = result
-        everything = problems.grouped(result.found)
-        self.problems = [problem for problem in everything if problem.is_wrong_now]
-        self.warnings = [problem for problem in everything if not problem.is_wrong_now]
+        all_problems = problems.grouped(result.found)
+        self.problems = [problem for problem in all_problems if problem.is_wrong_now]
+        self.warnings = [problem for problem in all_problems if not problem.is_wrong_now]
         self.statuses = _statuses(result)
         """The status of each queue that has a problem or needs attention, the worst first."""
-        self._troubled = {finding.place for finding in result.found if finding.is_wrong_now} - {""}
+        self._problem_queues = {
+            finding.place for finding in result.found if finding.is_active_problem
+        } - {""}
         queues = {*result.queues, *(state.queue for state in result.states)}
         self._queue_count = len({*map(str, queues), *self.statuses})
         self._short_names = _short_names(queues)
@@ -78,55 +80,59 @@ class Answer:
         """Return a queue's display name, omitting the default prefix if unambiguous."""
         return self._short_names.get(place, place)
 
-    def headline(self) -> str:
+    def format_headline(self) -> str:
         """Format the first line of the report."""
         if self.problems:
             is_critical = any(
                 finding.severity is Severity.CRITICAL for finding in self.result.found
             )
-            return screen.headline(self._of_problems(), "red" if is_critical else "yellow")
-        opening, reservations = self._opening(), list(self._reservations())
-        if not reservations:
-            return screen.headline(opening, "green" if self.result.jobs_now == "ok" else "yellow")
-        if opening and self.result.jobs_now == "ok":
-            return screen.headline(f"{opening}, but {', and '.join(reservations)}", "yellow")
-        statement = capitalized(", and ".join(reservations))
+            return screen.headline(self._summarize_problems(), "red" if is_critical else "yellow")
+        opening, caveats = self._describe_job_status(), list(self._iter_caveats())
+        if not caveats:
+            return screen.headline(opening, "green" if self.result.job_health == "ok" else "yellow")
+        if opening and self.result.job_health == "ok":
+            return screen.headline(f"{opening}, but {', and '.join(caveats)}", "yellow")
+        statement = capitalized(", and ".join(caveats))
         return screen.headline(". ".join(filter(None, (opening, statement))), "yellow")
 
-    def _of_problems(self) -> str:
+    def _summarize_problems(self) -> str:
         first, others = self.problems[0].first, len(self.problems) - 1
         if all(problem.first.queue for problem in self.problems):
-            count = len(self._troubled)
-            line = f"{self._share(count)} {'has' if count == 1 else 'have'} a problem"
-            if more := len(self.statuses) - count:
-                line += f", and {counted(more, 'more needs', 'more need')} attention"
+            count = len(self._problem_queues)
+            line = f"{self._format_queue_ratio(count)} {'has' if count == 1 else 'have'} a problem"
+            if attention_count := len(self.statuses) - count:
+                line += f", and {counted(attention_count, 'more needs', 'more need')} attention"
             return line
-        line = self._of_losses(first.losses) if first.losses else self._of_server(self.problems[0])
+        line = (
+            self._summarize_losses(first.losses)
+            if first.losses
+            else self._summarize_server_problem(self.problems[0])
+        )
         return line + (f" (and {counted(others, 'other problem')})" if others else "")
 
-    def _of_server(self, problem: Problem) -> str:
-        current = [finding for finding in self.result.found if finding.is_wrong_now]
+    def _summarize_server_problem(self, problem: Problem) -> str:
+        current = [finding for finding in self.result.found if finding.is_active_problem]
         is_completing = (self.result.last_completion or math.inf) < JUST_NOW_SECONDS
         if is_completing and all(finding.id.startswith("logs.") for finding in current):
             return f"Jobs are completing, but the log shows a problem: {problem.first.what}"
         # "Writes are refused" is more informative than its cause, full memory.
         refusals = (finding for finding in problem.findings if finding.id == "errors.rising")
-        return self._title(next(refusals, problem.first))
+        return self._format_title(next(refusals, problem.first))
 
-    def _title(self, finding: Diagnosis) -> str:
+    def _format_title(self, finding: Diagnosis) -> str:
         return (
             f"{self.name(finding.place)}: {finding.what}"
             if finding.queue
             else capitalized(finding.what)
         )
 
-    def _of_losses(self, losses: Sequence[BackedUpLoss]) -> str:
+    def _summarize_losses(self, losses: Sequence[BackedUpLoss]) -> str:
         counts = [loss.jobs for loss in losses if loss.jobs]
         jobs = "Jobs were"
         if len(counts) == len(losses):
             jobs = counted(sum(counts), "job was", "jobs were")
         latest = max(losses, key=lambda loss: loss.at)
-        when = f"at {self.clock(latest.at)} UTC"
+        when = f"at {self.format_time(latest.at)} UTC"
         if self.result.examined_at:
             when += f", {lasting(max(0, self.result.examined_at - latest.at))} ago"
         if len(losses) > 1:
@@ -134,28 +140,28 @@ class Answer:
         cause = f" in {_LOSS_CAUSES[latest.kind]}" if latest.kind in _LOSS_CAUSES else ""
         return f"{jobs} lost{cause} {when}"
 
-    def clock(self, seconds: float) -> str:
+    def format_time(self, seconds: float) -> str:
         """Format a time in UTC, omitting the date if it matches the date of the check."""
         time = datetime.fromtimestamp(min(max(0, seconds), 2**37), UTC)
         today = datetime.fromtimestamp(self.result.examined_at or 0, UTC).date()
         return f"{time:%H:%M:%S}" if time.date() == today else f"{time:%Y-%m-%d %H:%M:%S}"
 
-    def _share(self, count: int) -> str:
+    def _format_queue_ratio(self, count: int) -> str:
         return f"{count:,} of {counted(self._queue_count, 'queue')}"
 
-    def _opening(self) -> str:
+    def _describe_job_status(self) -> str:
         """Describe whether jobs are being processed when no current problem was found."""
         result = self.result
         if result.coverage is None:  # only a log or a data directory
             is_clean = not (result.found or result.unseen)
             return f"No problems found in {result.target}" if is_clean else ""
-        if result.jobs_now == "ok":
+        if result.job_health == "ok":
             if result.last_completion is not None and result.last_completion < RECENT_SECONDS:
                 return "Jobs are being processed"
             is_quiet = self.statuses or result.concerns or self._has_ignored_problem
             return "" if is_quiet else "No jobs are stuck"
         if result.doubtful:
-            names = listed([self.name(place) for place in result.doubtful], 2)
+            names = listed([self.name(queue_name) for queue_name in result.doubtful], 2)
             return f"Jobs may be stuck in {names}"
         if result.coverage.is_complete and not result.queues:
             return "No BullMQ queues found on this server"
@@ -163,32 +169,32 @@ class Answer:
 
     @property
     def _has_ignored_problem(self) -> bool:
-        return any(finding.is_wrong_now for finding in self.result.accepted)
+        return any(finding.is_active_problem for finding in self.result.accepted)
 
-    def _reservations(self) -> Iterator[str]:
+    def _iter_caveats(self) -> Iterator[str]:
         """Yield the caveats to append to an otherwise healthy headline."""
         result = self.result
         yield from dict.fromkeys(concern.status for concern in result.concerns if not concern.place)
         if count := len(self.statuses.keys() - set(result.doubtful)):
-            yield f"{self._share(count)} {'needs' if count == 1 else 'need'} attention"
+            yield f"{self._format_queue_ratio(count)} {'needs' if count == 1 else 'need'} attention"
         if self.warnings:
             yield _of_warnings(self.warnings)
         gaps = {name for gap in result.unseen for name in gap.ids}
         if gaps & {OTHER_ERRORS, UNKNOWN_ERRORS}:
             yield "the log has errors that Sturdis cannot explain"
-        elif result.unseen and (result.jobs_now == "ok" or result.coverage is None):
+        elif result.unseen and (result.job_health == "ok" or result.coverage is None):
             yield "not everything could be checked"
         if self._has_ignored_problem:
             yield "you are ignoring a current problem"
 
-    def last_line(self) -> str:
+    def format_footer(self) -> str:
         """Format the footer with the checked target and the problem and warning counts."""
         result = self.result
         parts = [counted(len(self.problems), "problem") if self.problems else "no problems found"]
-        if attention := len(self.statuses.keys() - self._troubled):
+        if attention := len(self.statuses.keys() - self._problem_queues):
             parts.append(f"{counted(attention, 'queue needs', 'queues need')} attention")
-        if suspicions := {concern.status for concern in result.concerns if not concern.place}:
-            parts.append(counted(len(suspicions), "possible problem"))
+        if server_concerns := {concern.status for concern in result.concerns if not concern.place}:
+            parts.append(counted(len(server_concerns), "possible problem"))
         if self.warnings:
             parts.append(counted(len(self.warnings), "warning"))
         if result.unseen:
@@ -197,30 +203,30 @@ class Answer:
             parts.append(f"{ignored:,} ignored")
         if not self.problems and parts[1:]:
             # "No problems" would be misleading if something needs attention.
-            parts[:1] = [] if attention or suspicions else ["no current problems found"]
+            parts[:1] = [] if attention or server_concerns else ["no current problems found"]
         target, coverage = result.target, result.coverage
         if coverage is not None and coverage.nodes > 1:
             target += f" ({coverage.nodes_searched} of {coverage.nodes} Redis Cluster masters)"
         return screen.paragraph(f"Checked {target}: {', '.join(parts)}.")
 
-    def table(self) -> str:
+    def format_table(self) -> str:
         """Format the queue table, listing queues with problems first."""
-        order = {place: rank for rank, place in enumerate(self.statuses)}
+        order = {queue_name: rank for rank, queue_name in enumerate(self.statuses)}
         states = sorted(
             self.result.states,
             key=lambda state: (order.get(str(state.queue), len(order)), str(state.queue)),
         )
         affected = sum(str(state.queue) in order for state in states)
-        shown = len(states) if len(states) <= ROWS else min(affected, MOST_ROWS)
+        row_count = len(states) if len(states) <= ROWS else min(affected, MOST_ROWS)
         headers = ("queue", "status", "waiting", "active", "delayed", "failed", "workers")
-        table = screen.table(headers, map(self._row, states[:shown]), right=headers[2:])
+        table = screen.table(headers, map(self._format_row, states[:row_count]), right=headers[2:])
         remarks = []
-        if affected > shown:
+        if affected > row_count:
             remarks.append(
-                f"{counted(affected - shown, 'more queue is', 'more queues are')} affected"
+                f"{counted(affected - row_count, 'more queue is', 'more queues are')} affected"
             )
-        if fine := len(states) - max(shown, affected):
-            queues = counted(fine, "other queue" if shown else "queue")
+        if healthy_count := len(states) - max(row_count, affected):
+            queues = counted(healthy_count, "other queue" if row_count else "queue")
             remarks.append(f"No problem was found in {queues}")
         if not remarks:
             return table
@@ -229,22 +235,29 @@ class Answer:
             table, screen.suggestion(purpose, self.result.commands.sturdis("queues"))
         )
 
-    def _row(self, state: QueueState) -> list[str]:
-        place = str(state.queue)
-        if any(place in loss.places for finding in self.result.found for loss in finding.losses):
+    def _format_row(self, state: QueueState) -> list[str]:
+        queue_name = str(state.queue)
+        if any(
+            queue_name in loss.places for finding in self.result.found for loss in finding.losses
+        ):
             status = paint("lost jobs", "red")
-        elif place in self.statuses:
-            status = paint(self.statuses[place], "red" if place in self._troubled else "yellow")
+        elif queue_name in self.statuses:
+            status = paint(
+                self.statuses[queue_name], "red" if queue_name in self._problem_queues else "yellow"
+            )
         else:
             status = self._default_status(state)
         counts = (state.waiting, state.active, state.delayed, state.failed)
         workers = "?" if state.workers is None else f"{state.workers:,}"
-        return [self.name(place), status, *(f"{count:,}" for count in counts), workers]
+        return [self.name(queue_name), status, *(f"{count:,}" for count in counts), workers]
 
     def _default_status(self, state: QueueState) -> str:
         """Return the status of a queue with no findings, allowing for server-wide problems."""
-        place = str(state.queue)
-        if any(finding.place == place and finding.is_wrong_now for finding in self.result.accepted):
+        queue_name = str(state.queue)
+        if any(
+            finding.place == queue_name and finding.is_active_problem
+            for finding in self.result.accepted
+        ):
             return "ignored"
         if state.is_paused:
             return "paused"
@@ -274,14 +287,16 @@ def _of_warnings(warnings: Sequence[Problem]) -> str:
 def _statuses(result: Diagnoses) -> dict[str, str]:
     statuses: dict[str, str] = {}
     for finding in result.found:
-        is_relevant = finding.is_wrong_now or not (finding.is_over or finding.id in _CONFIGURATION)
+        is_relevant = finding.is_active_problem or not (
+            finding.is_over or finding.id in _CONFIGURATION
+        )
         if finding.queue and is_relevant:
-            fallback = "problem" if finding.is_wrong_now else "warning"
+            fallback = "problem" if finding.is_active_problem else "warning"
             fallback = "stuck" if finding.id in _NOT_PICKED_UP else fallback
             statuses.setdefault(finding.place, _STATUSES.get(finding.id, fallback))
-    for place in result.doubtful:
-        statuses.setdefault(place, "may be stuck")
-    ignored = {finding.place for finding in result.accepted if finding.is_wrong_now}
+    for queue_name in result.doubtful:
+        statuses.setdefault(queue_name, "may be stuck")
+    ignored = {finding.place for finding in result.accepted if finding.is_active_problem}
     for concern in result.concerns:
         if concern.place and concern.place not in ignored:
             statuses.setdefault(concern.place, concern.status)

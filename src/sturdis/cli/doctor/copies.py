@@ -46,25 +46,25 @@ def compare(
         for path in paths:
             with (
                 spinner(f"Comparing {path} with the master"),
-                temporary_folder("copy") as work,
+                temporary_folder("copy") as work_dir,
                 server.link() as master,
             ):
-                results.append(copies.compare(path, master, work))
+                results.append(copies.compare(path, master, work_dir))
             output.text(_text(results[-1]) + "\n", err=output.json)
     redundant = [result.path for result in results if result.is_redundant]
     removed = [path for path in redundant if copies.is_kept_by(server, path)]
     if dry_run:
         removed = []
     if removed:
-        again = server.commands.sturdis("doctor", "--copies", str(folder), "--yes")
+        rerun_command = server.commands.sturdis("doctor", "--copies", str(folder), "--yes")
         question = "Delete the copies whose data is all on the master?"
-        do = f"to delete them without being asked, run:\n  {again}"
-        cli_output.ask(question, yes=yes, refused="nothing was deleted", do=do)
+        advice = f"to delete them without being asked, run:\n  {rerun_command}"
+        cli_output.ask(question, yes=yes, refused="nothing was deleted", do=advice)
     for path in removed:
         copies.remove(path)
     if output.json:
         values = [_values(result) | {"removed": result.path in removed} for result in results]
-        output.value({"target": server.name, "dry_run": dry_run, "copies": values})
+        output.print_json({"target": server.name, "dry_run": dry_run, "copies": values})
     else:
         output.text(_summary(results, len(removed), dry_run=dry_run))
     return OK if all(result.is_redundant for result in results) else CHECK_FAILED
@@ -97,8 +97,8 @@ def _without_dotenv(request: "TargetRequest | ClusterRequest") -> "TargetRequest
 def _summary(results: Sequence["Compared"], removed: int, *, dry_run: bool) -> str:
     from sturdis.health.doctor.members import PUT_BACK
 
-    compared = counted(len(results), "saved copy", "saved copies")
-    outcome = f"Compared {compared}, and deleted {removed or 'nothing'}"
+    copy_count = counted(len(results), "saved copy", "saved copies")
+    outcome = f"Compared {copy_count}, and deleted {removed or 'nothing'}"
     missing = (
         "Jobs that are missing from the master may have been processed and removed since the "
         f"failover. To restore them, see {PUT_BACK}"
@@ -126,9 +126,11 @@ def _text(copy: "Compared") -> str:
         keys = counted(len(copy.keys), "key that differs", "keys that differ")
         title = f"{path} has {keys} from the master"
         details = screen.bullets(map(printable, _keys(copy)[:SHOWN]))
-    more = len((copy.jobs or copy.keys)[SHOWN:])
+    hidden_count = len((copy.jobs or copy.keys)[SHOWN:])
     remarks = (
-        f"Not shown: {more:,} more. Use --json to list all of them." if more else "",
+        f"Not shown: {hidden_count:,} more. Use --json to list all of them."
+        if hidden_count
+        else "",
         f"The comparison is incomplete: {escaped(copy.unknown)}" if copy.unknown else "",
         "This copy will not be deleted.",
     )

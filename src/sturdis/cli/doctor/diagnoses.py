@@ -19,11 +19,11 @@ def show(output: Output, result: Diagnoses, *, verbose: bool, now: bool = False)
     If `now` is set, the exit code depends only on `jobs_now`.
     """
     if output.json:
-        output.value(values(result))
+        output.print_json(values(result))
     else:
         output.text(text(result, verbose=verbose))
     statuses = {"ok": errors.OK, "trouble": errors.CHECK_FAILED, "unknown": errors.UNDETERMINED}
-    return statuses[result.jobs_now] if now else result.exit_status
+    return statuses[result.job_health] if now else result.exit_status
 
 
 def subjects(result: Diagnoses) -> Iterator[Subject]:
@@ -40,7 +40,7 @@ def values(result: Diagnoses) -> dict[str, object]:
     return {
         "target": result.target,
         "verdict": result.verdict,
-        "jobs_now": result.jobs_now,
+        "jobs_now": result.job_health,
         "findings": [finding_values(diagnosis) for diagnosis in _with_causes(result.found)],
         "unseen": [missing.reason for missing in result.unseen],
         "unseen_ids": unseen_ids_of(result.unseen),
@@ -50,9 +50,9 @@ def values(result: Diagnoses) -> dict[str, object]:
         "facts": [{"place": place or None, "fact": fact} for place, fact in result.facts],
         "notes": list(result.notes),
         "next": []
-        if result.is_wrong_now
+        if result.has_active_problem
         else [*filter(None, (log_advice(result), *result.next_steps))],
-        "coverage": None if result.coverage is None else result.coverage.values(),
+        "coverage": None if result.coverage is None else result.coverage.to_dict(),
         "queues": [_queue_values(state) for state in result.states],
         "concerns": [
             {"place": concern.place or None, "status": concern.status}
@@ -71,7 +71,7 @@ def finding_values(diagnosis: Diagnosis) -> dict[str, object]:
         "id": diagnosis.id,
         "former_ids": list(diagnosis.former_ids),
         "severity": diagnosis.severity.value,
-        "wrong_now": diagnosis.is_wrong_now,
+        "wrong_now": diagnosis.is_active_problem,
         "over": diagnosis.is_over,
         "what": diagnosis.what,
         "seen": diagnosis.seen,

@@ -24,15 +24,15 @@ def problem_text(problem: Problem, answer: Answer, *, verbose: bool) -> str:
     if not problem.related:
         return screen.sections(*main)
     # Never deduplicate the export and restore steps around a step that may empty the server.
-    own_steps = advice_steps(problem.first.in_brief().do)
-    given = {step.lower() for step in own_steps if not step.startswith((SAVE, BRING_BACK))}
+    main_steps = advice_steps(problem.first.summarize().do)
+    printed_steps = {step.lower() for step in main_steps if not step.startswith((SAVE, BRING_BACK))}
     if problem.first.losses:
-        given.add(RESTORE_FIRST.lower())
+        printed_steps.add(RESTORE_FIRST.lower())
     indent = 2 * screen.INDENT
     related = (
         entry
         for fold in problem.related
-        for entry in _entries(fold, answer, given, verbose=verbose, indent=indent)
+        for entry in _entries(fold, answer, printed_steps, verbose=verbose, indent=indent)
     )
     heading = screen.paragraph("Part of the same problem:", screen.INDENT)
     return screen.sections(*main, screen.lines(heading, screen.sections(*related)))
@@ -40,34 +40,38 @@ def problem_text(problem: Problem, answer: Answer, *, verbose: bool) -> str:
 
 def title(fold: Fold, answer: Answer) -> str:
     """Format a finding's title, including the affected queues and node."""
-    first, places = fold[0], _names(fold, answer)
-    where = listed(places, 3) if len(places) <= QUEUES_SHOWN else counted(len(places), "queue")
+    first, queue_names = fold[0], _names(fold, answer)
+    where = (
+        listed(queue_names, 3)
+        if len(queue_names) <= QUEUES_SHOWN
+        else counted(len(queue_names), "queue")
+    )
     return (
         (f"{where}: " if where else "") + first.what + (f", on {first.node}" if first.node else "")
     )
 
 
 def _entries(
-    fold: Fold, answer: Answer, given: set[str], *, verbose: bool, indent: str = ""
+    fold: Fold, answer: Answer, printed_steps: set[str], *, verbose: bool, indent: str = ""
 ) -> Iterator[str]:
     """Yield one formatted entry per distinct explanation in a group of findings."""
     by_why: dict[str, list[Diagnosis]] = {}
     # Server-level findings are few and have no queue name to list, so show them all.
-    described = len(fold) if not fold[0].queue else QUEUES_SHOWN
-    for finding in fold[:described]:
-        finding = finding if verbose else finding.in_brief()  # noqa: PLW2901
+    detail_count = len(fold) if not fold[0].queue else QUEUES_SHOWN
+    for finding in fold[:detail_count]:
+        finding = finding if verbose else finding.summarize()  # noqa: PLW2901
         by_why.setdefault(finding.why, []).append(finding)
-    for why, alike in by_why.items():
+    for why, findings in by_why.items():
         yield screen.finding(
-            alike[0].severity.value,
-            alike[0].id,
-            title(fold if len(by_why) == 1 else alike, answer),
-            seen=_evidence(alike, answer),
+            findings[0].severity.value,
+            findings[0].id,
+            title(fold if len(by_why) == 1 else findings, answer),
+            seen=_evidence(findings, answer),
             why=why,
-            fix=_merged_steps((finding.do for finding in alike), given),
+            fix=_merged_steps((finding.do for finding in findings), printed_steps),
             indent=indent,
         )
-    if others := _names(fold[described:], answer):
+    if others := _names(fold[detail_count:], answer):
         yield _more_queues(others, answer, indent + screen.INDENT)
 
 
@@ -75,37 +79,37 @@ def _names(fold: Fold, answer: Answer) -> list[str]:
     return list(dict.fromkeys(answer.name(finding.place) for finding in fold if finding.queue))
 
 
-def _evidence(alike: Sequence[Diagnosis], answer: Answer) -> str:
-    observed = [(finding, finding.seen.removeprefix(f"{finding.place}: ")) for finding in alike]
-    if len(_names(alike, answer)) <= 1:
+def _evidence(findings: Sequence[Diagnosis], answer: Answer) -> str:
+    observed = [(finding, finding.seen.removeprefix(f"{finding.place}: ")) for finding in findings]
+    if len(_names(findings, answer)) <= 1:
         return "\n".join(dict.fromkeys(evidence for _finding, evidence in observed))
     by_queue = (f"{answer.name(finding.place)}: {evidence}" for finding, evidence in observed)
     return "\n".join(("", *dict.fromkeys(by_queue)))
 
 
-def _merged_steps(advices: Iterable[str], given: set[str]) -> str:
+def _merged_steps(advices: Iterable[str], printed_steps: set[str]) -> str:
     """Combine the fix steps of several queues, merging steps that differ only in the command."""
     advices = list(dict.fromkeys(advices))
     split = [
         [step.partition(f"\n{COMMAND_INDENT}") for step in advice_steps(advice)]
         for advice in advices
     ]
-    prose = [[line for line, _break, _commands in own] for own in split]
+    prose = [[line for line, _break, _commands in queue_steps] for queue_steps in split]
     if all(lines == prose[0] for lines in prose):
         merged = [
             f"\n{COMMAND_INDENT}".join(
-                (same[0][0], *dict.fromkeys(filter(None, (step[2] for step in same))))
+                (variants[0][0], *dict.fromkeys(filter(None, (step[2] for step in variants))))
             )
-            for same in zip(*split, strict=True)
+            for variants in zip(*split, strict=True)
         ]
     else:
         # A step with a command stays below the line that it belongs to, such as an error's text.
-        merged, said = [], set()
+        merged, seen = [], set()
         for step in (step for advice in advices for step in advice_steps(advice)):
-            if step.lower() not in said:
+            if step.lower() not in seen:
                 merged.append(step)
-            said.add(step.lower())
-    remaining = [step for step in merged if step.lower() not in given]
+            seen.add(step.lower())
+    remaining = [step for step in merged if step.lower() not in printed_steps]
     if remaining[:1] != merged[:1] and remaining:  # it now follows "Fix:"
         remaining[0] = re.sub(r"^[A-Z](?=[a-z]+\b)", lambda letter: letter[0].lower(), remaining[0])
     return steps(*remaining)
@@ -123,20 +127,18 @@ def _more_queues(names: Sequence[str], answer: Answer, indent: str) -> str:
 def notes_text(notes: Iterable[tuple[str, str]], answer: Answer) -> str:
     """Format (queue, note) pairs as a list, grouped by queue."""
     by_shape: dict[str, dict[str, list[str]]] = {}
-    for place, note in dict.fromkeys(notes):
+    for queue_name, note in dict.fromkeys(notes):
         # Notes of one kind differ in their numbers, and in the names and ids that follow.
-        shape = " ".join(re.sub(r"\S*\d\S*", "", note).split()[:6]) if place else note
-        by_shape.setdefault(shape, {}).setdefault(note, []).append(as_text(answer.name(place)))
+        shape = " ".join(re.sub(r"\S*\d\S*", "", note).split()[:6]) if queue_name else note
+        by_shape.setdefault(shape, {}).setdefault(note, []).append(as_text(answer.name(queue_name)))
     items: list[tuple[str, str]] = []
     for by_text in by_shape.values():
         entries = list(by_text.items())
         items += ((listed(names, NAMES_SHOWN), note) for note, names in entries[:QUEUES_SHOWN])
         if others := [name for _note, names in entries[QUEUES_SHOWN:] for name in names]:
             command = answer.result.commands.sturdis("doctor", "--queue", "QUEUE")
-            likewise = (
-                f"these {len(others):,} queues have a note like the one on {entries[0][1][0]}"
-            )
-            items.append((listed(others, NAMES_SHOWN), f"{likewise}. To see it, run:\n  {command}"))
+            message = f"these {len(others):,} queues have a note like the one on {entries[0][1][0]}"
+            items.append((listed(others, NAMES_SHOWN), f"{message}. To see it, run:\n  {command}"))
     order = {names: rank for rank, names in enumerate(dict.fromkeys(names for names, _ in items))}
     items.sort(key=lambda item: (not item[0], order[item[0]]))
     return screen.lines(

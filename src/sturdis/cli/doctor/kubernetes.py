@@ -29,31 +29,33 @@ def declare_off(
     cluster = _cluster(request)
     from sturdis.health.doctor import run
 
-    line, agreed_plans = WaitingLine(output), []
+    line, confirmed_plans = WaitingLine(output), []
 
-    def agree(plan: "NodeOffPlan") -> None:
+    def confirm(plan: "NodeOffPlan") -> None:
         _agree(output, plan, yes=yes or dry_run)
-        agreed_plans.append(plan)
+        confirmed_plans.append(plan)
         if dry_run:
             raise run.PlanOnly
 
     try:
-        moved = run.declare_off(
-            cluster, spec, node=node, agree=agree, waiting=line.show,
+        moved_pod = run.declare_off(
+            cluster, spec, node=node, agree=confirm, waiting=line.show,
             done=lambda step: plans.show_done(output, step),
         )  # fmt: skip
     except run.PlanOnly:
-        return plans.report_dry_run(output, agreed_plans[0].target, [str(agreed_plans[0])])
+        return plans.report_dry_run(output, confirmed_plans[0].target, [str(confirmed_plans[0])])
     except KeyboardInterrupt:
         line.end()
-        for plan in agreed_plans:
+        for plan in confirmed_plans:
             purpose = "The completed steps were not undone. To continue, run:"
-            output.aside(screen.suggestion(purpose, plan.again))
+            output.info(screen.suggestion(purpose, plan.retry_command))
         raise
     finally:
         line.end()
-    undo = moved.declared.commands.sturdis("doctor", "--node-returned", node)
-    output.answer(_moved_values(moved) | {"next": undo}, _moved_text(moved, undo))
+    undo_command = moved_pod.declared.commands.sturdis("doctor", "--node-returned", node)
+    output.print_result(
+        _moved_values(moved_pod) | {"next": undo_command}, _moved_text(moved_pod, undo_command)
+    )
     return OK
 
 
@@ -78,7 +80,7 @@ def declare_returned(
             screen.headline(f"Node {node} accepts pods again", "green"),
             screen.paragraph("The Redis pod stays on its current node."),
         )
-    output.answer({"node": node, "changed": changed}, text)
+    output.print_result({"node": node, "changed": changed}, text)
     return OK
 
 
@@ -101,7 +103,7 @@ def promote(
         screen.headline(f"{pod} will become the master within a minute", "green"),
         screen.paragraph("The other pods keep a copy of their current data."),
     )
-    output.answer({"chosen": pod}, text)
+    output.print_result({"chosen": pod}, text)
     return OK
 
 
@@ -136,7 +138,7 @@ def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
         f"Have you checked that {plan.node} is powered off?",
         yes=yes,
         refused=f"node {plan.node} was not marked as powered off",
-        do=f"check that the node is powered off, and then run:\n  {plan.again} --yes",
+        do=f"check that the node is powered off, and then run:\n  {plan.retry_command} --yes",
     )
 
 
@@ -155,15 +157,17 @@ def _moved_values(moved: "MovedPod") -> dict[str, object]:
     }
 
 
-def _moved_text(moved: "MovedPod", undo: str) -> str:
-    plan = moved.declared
-    ready = f"Pod {plan.pod_name} is ready on node {moved.node} (took {moved.seconds:.1f}s)"
-    tainted = f"Node {plan.node} keeps its out-of-service taint. When it is back online, run:"
+def _moved_text(moved_pod: "MovedPod", undo: str) -> str:
+    plan = moved_pod.declared
+    headline = (
+        f"Pod {plan.pod_name} is ready on node {moved_pod.node} (took {moved_pod.seconds:.1f}s)"
+    )
+    taint_hint = f"Node {plan.node} keeps its out-of-service taint. When it is back online, run:"
     return screen.sections(
-        screen.headline(ready, "green"),
+        screen.headline(headline, "green"),
         screen.paragraph(plan.clients),
         screen.lines(
             screen.suggestion("Check the state of your jobs:", plan.commands.sturdis("doctor")),
-            screen.suggestion(tainted, undo),
+            screen.suggestion(taint_hint, undo),
         ),
     )

@@ -41,18 +41,18 @@ def diagnose(
 
     if isinstance(request, TargetRequest) and request.dotenv:
         purpose = f"Note: --logs ignores {request.dotenv}. To check a server too, pass its address:"
-        output.aside(screen.suggestion(purpose, f"{sturdis()} doctor ADDRESS --logs FILE"))
+        output.info(screen.suggestion(purpose, f"{sturdis()} doctor ADDRESS --logs FILE"))
         request = replace(request, dotenv=None)
     rules = with_spec(output, ignore, spec)
     paths = list(dict.fromkeys(paths))
     title = f"the log{'s' if paths[1:] else ''} {listed([_name(path) for path in paths], 3)}"
     if paths == [STANDARD_INPUT]:
         title = "the log on standard input"
-    doing = "Reading the log"
+    spinner_label = "Reading the log"
     if STANDARD_INPUT in paths and is_terminal(sys.stdin):
-        output.aside("Paste the log, then press Enter and Ctrl-D.")
-        doing = ""
-    with spinner(doing):
+        output.info("Paste the log, then press Enter and Ctrl-D.")
+        spinner_label = ""
+    with spinner(spinner_label):
         return run.examine(
             _each_opened(paths), title, request, spec, store=store, ignore=rules, expect=expect
         )

@@ -144,11 +144,15 @@ def command(
     """
     nodes = (node_is_off, node_returned)
     options = DoctorOptions(*nodes, data, append_only, heal, free_memory, promote, copies, logs)
-    options.refuse_both(html=html is not None, target=target)
+    options.reject_conflicts(html=html is not None, target=target)
     if queues:
-        options.refuse_queues(html=html is not None)
-    spec, typed = named_spec(spec_file, environment), typed_spec(spec_file, environment)
-    request = _no_server() if data else reach.anywhere(output, target, where, "doctor", typed=typed)
+        options.validate_queue_filter(html=html is not None)
+    spec, commands = named_spec(spec_file, environment), typed_spec(spec_file, environment)
+    request = (
+        _no_server()
+        if data
+        else reach.build_request(output, target, where, "doctor", typed=commands)
+    )
     if node_is_off is not None:
         return doctor_kubernetes.declare_off(
             output, request, spec, node_is_off, yes=yes, dry_run=dry_run
@@ -177,8 +181,8 @@ def _mend(
     yes: bool,
     dry_run: bool,
 ) -> int:
-    mend = doctor_mend.switch_on if options.switches else doctor_mend.free_memory
-    return (doctor_mend.heal if options.heal else mend)(
+    fix = doctor_mend.switch_on if options.switches else doctor_mend.free_memory
+    return (doctor_mend.heal if options.heal else fix)(
         output, request, spec, yes=yes, dry_run=dry_run
     )
 
@@ -223,7 +227,7 @@ def _examine(
     status = diagnoses.show(output, result, verbose=verbose, now=now)
     if html is not None:  # last, so that a write error does not hide the result
         files.write_whole(html, page)
-        output.aside(f"Saved the report to {html}")
+        output.info(f"Saved the report to {html}")
     return status
 
 
@@ -241,9 +245,9 @@ class DoctorOptions:
     copies: Path | None = None
     logs: tuple[str, ...] = ()
 
-    def _tasks(self, *, html: bool) -> list[str]:
+    def _get_passed_options(self, *, html: bool) -> list[str]:
         """Return the names of the options that were passed."""
-        given = {
+        flags = {
             "--node-is-off": self.node_is_off is not None,
             "--node-returned": self.node_returned is not None,
             "--promote": self.promote is not None,
@@ -255,9 +259,9 @@ class DoctorOptions:
             "--logs": bool(self.logs),
             "--html": html and self.data is None,
         }
-        return [option for option, is_given in given.items() if is_given]
+        return [option for option, is_given in flags.items() if is_given]
 
-    def refuse_both(self, *, html: bool = False, target: str | None = None) -> None:
+    def reject_conflicts(self, *, html: bool = False, target: str | None = None) -> None:
         """Reject mutually exclusive options.
 
         Raises:
@@ -265,26 +269,28 @@ class DoctorOptions:
         """
         if self.logs:
             doctor_logs.refuse_file_as_target(target)
-        named = self._tasks(html=html)
-        if len(named) > 1:
+        passed_options = self._get_passed_options(html=html)
+        if len(passed_options) > 1:
             raise UsageError(
                 "usage",
-                f"{named[0]} cannot be combined with {named[1]}",
+                f"{passed_options[0]} cannot be combined with {passed_options[1]}",
                 why="each of these options runs a different task",
                 do="run the command once for each option",
             )
 
-    def refuse_queues(self, *, html: bool) -> None:
+    def validate_queue_filter(self, *, html: bool) -> None:
         """Reject `--queue` when combined with an option that applies to the whole server.
 
         Raises:
             UsageError: `usage`.
         """
-        if named := [option for option in self._tasks(html=html) if option != "--logs"]:
+        if passed_options := [
+            option for option in self._get_passed_options(html=html) if option != "--logs"
+        ]:
             raise UsageError(
                 "usage",
-                f"--queue cannot be combined with {named[0]}",
-                why=f"{named[0]} covers the whole server, and --queue only limits the report",
+                f"--queue cannot be combined with {passed_options[0]}",
+                why=f"{passed_options[0]} covers the whole server, and --queue only limits the report",
                 do="remove --queue",
             )
 

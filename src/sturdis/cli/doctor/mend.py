@@ -54,15 +54,15 @@ class Change(ExitStack):
         """Where the target came from, such as the command line or an environment variable."""
         return self._server.origin if self._server else ""
 
-    def reached(self, server: "Reached") -> None:
+    def on_connected(self, server: "Reached") -> None:
         """Record the server that the change applies to."""
         self._server = server
 
-    def searching(self, coverage: "Coverage") -> None:
+    def on_scan_progress(self, coverage: "Coverage") -> None:
         """Show the progress of the queue scan on a terminal."""
         progress.show("Looking for queues", coverage.keys_searched, coverage.keys, "keys")
 
-    def agree(self, plan: "SwitchOnPlan | HealPlan | CleanupPlan") -> None:
+    def confirm(self, plan: "SwitchOnPlan | HealPlan | CleanupPlan") -> None:
         """Show a plan and ask the user to confirm it.
 
         Raises:
@@ -79,11 +79,13 @@ class Change(ExitStack):
             self._is_announced = True
             self.plans.append(str(plan))
             raise PlanOnly
-        done = "deleted" if self._task == "clean" else "changed"
-        refused = f"nothing was {done}" + (f" on {plan.target}" if self._is_announced else "")
+        action = "deleted" if self._task == "clean" else "changed"
+        decline_message = f"nothing was {action}" + (
+            f" on {plan.target}" if self._is_announced else ""
+        )
         self._is_announced = True
-        do = f"to continue without being asked, run:\n  {plan.agreed}"
-        cli_output.ask("Continue?", yes=self._yes, refused=refused, do=do)
+        advice = f"to continue without being asked, run:\n  {plan.agreed}"
+        cli_output.ask("Continue?", yes=self._yes, refused=decline_message, do=advice)
         self._steps = []
         self._details = {"command": f"doctor {self._option}", "origin": self.origin}
         if self._task == "clean":  # `cleanup.free_memory` writes the log itself
@@ -91,18 +93,18 @@ class Change(ExitStack):
         else:
             self.enter_context(logged(self._output, self._task, plan.target, self._details))
 
-    def only_planned(self) -> int:
+    def report_dry_run(self) -> int:
         """Print the result of a dry run, and return the exit status."""
         target = self._server.name if self._server else ""
         return plans.report_dry_run(self._output, target, self.plans)
 
-    def done(self, step: str, label: str = "") -> None:
+    def on_step_done(self, step: str, label: str = "") -> None:
         """Show and log a completed step."""
         plans.show_done(self._output, label + step)
         self._steps.append(step)
         self._details["steps"] = self._steps
 
-    def deleted(self, jobs: int, events: int) -> None:
+    def on_deleted(self, jobs: int, events: int) -> None:
         """Log how much was deleted so far."""
         self._details.update(jobs=jobs, events=events)
 
@@ -121,12 +123,16 @@ def switch_on(
     with Change(output, "append-only", "--append-only", yes=yes, dry_run=dry_run) as change:
         try:
             result = run.switch_on(
-                request, spec, agree=change.agree, done=change.done, reached=change.reached
+                request,
+                spec,
+                agree=change.confirm,
+                done=change.on_step_done,
+                reached=change.on_connected,
             )
         except run.PlanOnly:
-            return change.only_planned()
+            return change.report_dry_run()
     if output.json:
-        output.value(
+        output.print_json(
             {
                 "target": result.facts.target,
                 "origin": change.origin,
@@ -146,9 +152,11 @@ def switch_on(
         )
         return OK
     text = screen.lines(*map(_switched_on_text, result.nodes or (result,)))
-    lasting = "To see how to keep the append-only file enabled after a restart, run:"
+    restart_hint = "To see how to keep the append-only file enabled after a restart, run:"
     output.text(
-        screen.sections(text, screen.suggestion(lasting, result.next) if result.seconds else "")
+        screen.sections(
+            text, screen.suggestion(restart_hint, result.next) if result.seconds else ""
+        )
     )
     return OK
 
@@ -178,26 +186,30 @@ def heal(
 
     with Change(output, "heal", "--heal", yes=yes, dry_run=dry_run) as change:
         try:
-            healed = run.heal(
-                request, spec, agree=change.agree, reached=change.reached, done=change.done
+            result = run.heal(
+                request,
+                spec,
+                agree=change.confirm,
+                reached=change.on_connected,
+                done=change.on_step_done,
             )
         except run.PlanOnly:
-            return change.only_planned()
+            return change.report_dry_run()
     if output.json:
-        output.value(
+        output.print_json(
             {
-                "target": healed.target,
+                "target": result.target,
                 "origin": change.origin,
-                "changed": bool(healed.steps),
-                "steps": list(healed.steps),
-                "seconds": round(healed.seconds, 3),
+                "changed": bool(result.steps),
+                "steps": list(result.steps),
+                "seconds": round(result.seconds, 3),
                 "nodes": [
-                    {"target": node.target, "changed": bool(node.steps)} for node in healed.nodes
+                    {"target": node.target, "changed": bool(node.steps)} for node in result.nodes
                 ],
             }
         )
         return OK
-    output.text(screen.lines(*map(_healed_text, healed.nodes or (healed,))))
+    output.text(screen.lines(*map(_healed_text, result.nodes or (result,))))
     return OK
 
 
@@ -223,57 +235,63 @@ def free_memory(
 
     with Change(output, "clean", "--free-memory", yes=yes, dry_run=dry_run) as change:
         try:
-            freed = run.free_memory(
-                request, spec, agree=change.agree, reached=change.reached,
-                searching=change.searching, deleted=change.deleted,
+            result = run.free_memory(
+                request, spec, agree=change.confirm, reached=change.on_connected,
+                searching=change.on_scan_progress, deleted=change.on_deleted,
             )  # fmt: skip
         except run.PlanOnly:
-            return change.only_planned()
+            return change.report_dry_run()
     if output.json:
-        output.value(
-            _freed_values(freed)
+        output.print_json(
+            _freed_values(result)
             | {
                 "origin": change.origin,
-                "coverage": freed.coverage.values(),
-                "nodes": [_freed_values(node) for node in freed.nodes],
+                "coverage": result.coverage.to_dict(),
+                "nodes": [_freed_values(node) for node in result.nodes],
             }
         )
     else:
-        text = screen.lines(*map(_freed_text, freed.nodes or (freed,)))
+        text = screen.lines(*map(_freed_text, result.nodes or (result,)))
         retention = (
             "To keep memory from filling up again, set `removeOnComplete: { count: N }` on your "
             "workers."
         )
         output.text(
-            screen.sections(text, screen.paragraph(retention) if freed.jobs or freed.events else "")
+            screen.sections(
+                text, screen.paragraph(retention) if result.jobs or result.events else ""
+            )
         )
-        if not freed.coverage.is_complete:
-            output.warning(f"some queues may have been missed: {freed.coverage}")
-    return OK if all(node.after.is_low for node in freed.nodes or (freed,)) else CHECK_FAILED
+        if not result.coverage.is_complete:
+            output.warning(f"some queues may have been missed: {result.coverage}")
+    return (
+        OK
+        if all(node.after.is_below_target for node in result.nodes or (result,))
+        else CHECK_FAILED
+    )
 
 
-def _freed_values(freed: "Freed") -> dict[str, object]:
+def _freed_values(result: "Freed") -> dict[str, object]:
     return {
-        "target": freed.target,
-        "jobs": freed.jobs,
-        "events": freed.events,
-        "used": freed.after.used,
-        "maxmemory": freed.after.limit,
+        "target": result.target,
+        "jobs": result.jobs,
+        "events": result.events,
+        "used": result.after.used,
+        "maxmemory": result.after.limit,
     }
 
 
-def _freed_text(freed: "Freed") -> str:
-    title, color = f"Nothing can be deleted safely from {freed.target}", "yellow"
-    usage = f"Memory usage is {freed.before}."
-    if freed.jobs or freed.events:
-        deleted = f"{counted(freed.jobs, 'completed job')} and {counted(freed.events, 'event')}"
-        title = f"Deleted {deleted} from {freed.target}"
-        color = "green" if freed.after.is_low else "yellow"
+def _freed_text(result: "Freed") -> str:
+    title, color = f"Nothing can be deleted safely from {result.target}", "yellow"
+    usage = f"Memory usage is {result.before}."
+    if result.jobs or result.events:
+        deleted = f"{counted(result.jobs, 'completed job')} and {counted(result.events, 'event')}"
+        title = f"Deleted {deleted} from {result.target}"
+        color = "green" if result.after.is_below_target else "yellow"
         usage = (
-            f"Memory usage is now {freed.after}. Before, it was {human_bytes(freed.before.used)}."
+            f"Memory usage is now {result.after}. Before, it was {human_bytes(result.before.used)}."
         )
-    elif freed.before.is_low:
-        title, color = f"Nothing to delete: the memory of {freed.target} is not full", "bold"
+    elif result.before.is_below_target:
+        title, color = f"Nothing to delete: the memory of {result.target} is not full", "bold"
     return screen.lines(screen.headline(title, color), screen.paragraph(usage))
 
 

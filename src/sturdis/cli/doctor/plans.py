@@ -26,12 +26,12 @@ def show(output: Output, plan: "Outline") -> None:
 
 
 def show_done(output: Output, step: str) -> None:
-    output.aside(f"Done: {step}")
+    output.info(f"Done: {step}")
 
 
 def report_dry_run(output: Output, target: str, plans: Sequence[str]) -> int:
     """Print the result of a dry run and return the exit code."""
-    output.answer(
+    output.print_result(
         {"target": target, "dry_run": True, "changed": False, "plans": list(plans)}, screen.DRY_RUN
     )
     return OK

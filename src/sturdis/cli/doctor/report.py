@@ -21,36 +21,40 @@ TIMELINE_QUEUES = 3
 
 def text(result: Diagnoses, *, verbose: bool) -> str:
     """Format the full doctor report."""
-    answer = Answer(result)
+    summary = Answer(result)
     current, warnings = (
-        [folding.problem_text(problem, answer, verbose=verbose) for problem in group]
-        for group in (answer.problems, answer.warnings)
+        [folding.problem_text(problem, summary, verbose=verbose) for problem in group]
+        for group in (summary.problems, summary.warnings)
     )
-    in_logs = [gap for gap in result.unseen if {OTHER_ERRORS, UNKNOWN_ERRORS} & set(gap.ids)]
-    gaps = [gap for gap in result.unseen if gap not in in_logs]
+    log_gaps = [gap for gap in result.unseen if {OTHER_ERRORS, UNKNOWN_ERRORS} & set(gap.ids)]
+    gaps = [gap for gap in result.unseen if gap not in log_gaps]
     queue_notes, other_notes = _notes(result)
     # After a loss, the restore command must not scroll away below a table of empty queues.
-    is_loss = bool(answer.problems and answer.problems[0].first.losses)
-    opening = [*current[:1], answer.table()] if is_loss else [answer.table(), *current[:1]]
-    minor = [
+    is_loss = bool(summary.problems and summary.problems[0].first.losses)
+    opening = (
+        [*current[:1], summary.format_table()]
+        if is_loss
+        else [summary.format_table(), *current[:1]]
+    )
+    minor_sections = [
         screen.sections(screen.headline("Warnings"), *warnings) if warnings else "",
-        _section("Notes", folding.notes_text(other_notes, answer)),
+        _section("Notes", folding.notes_text(other_notes, summary)),
     ]
     # With a server-level concern, a note explains the headline, so notes come first.
-    has_suspicion = any(not concern.place for concern in result.concerns)
+    has_server_concern = any(not concern.place for concern in result.concerns)
     return screen.sections(
-        answer.headline(),
+        summary.format_headline(),
         *opening,
         *current[1:],
-        _section("Other errors in the log", _gaps(in_logs)),
-        _section("Queue notes", folding.notes_text(queue_notes, answer)),
-        _timeline(answer, verbose=verbose),
-        *(reversed(minor) if has_suspicion else minor),
+        _section("Other errors in the log", _gaps(log_gaps)),
+        _section("Queue notes", folding.notes_text(queue_notes, summary)),
+        _timeline(summary, verbose=verbose),
+        *(reversed(minor_sections) if has_server_concern else minor_sections),
         _section("Could not be checked", _gaps(gaps)),
-        _section("Ignored", screen.lines(*_ignored(answer))),
+        _section("Ignored", screen.lines(*_ignored(summary))),
         _section("Passed checks", screen.lines(*_passed(result)) if verbose else ""),
-        _next_steps(answer),
-        answer.last_line(),
+        _next_steps(summary),
+        summary.format_footer(),
     )
 
 
@@ -60,11 +64,11 @@ def _section(title: str, body: str) -> str:
 
 def _notes(result: Diagnoses) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
     """Split facts and notes into queue-specific and general lists of (queue, text) pairs."""
-    places = {str(queue) for queue in result.queues}
+    queue_names = {str(queue) for queue in result.queues}
     notes = list(result.facts)
     for note in result.notes:
-        place, _colon, rest = note.partition(": ")
-        notes.append((place, rest) if place in places else ("", note))
+        queue_name, _colon, rest = note.partition(": ")
+        notes.append((queue_name, rest) if queue_name in queue_names else ("", note))
     return [note for note in notes if note[0]], [note for note in notes if not note[0]]
 
 
@@ -82,10 +86,10 @@ def unseen_ids_of(gaps: Iterable[Unseen]) -> list[str]:
     return list(dict.fromkeys(UNSEEN + name for gap in gaps for name in ids_of(gap)))
 
 
-def _ignored(answer: Answer) -> Iterator[str]:
-    for fold in problems.folded(answer.result.accepted):
-        yield screen.bullets([f"{folding.title(fold, answer)} [{fold[0].id}]"])
-    yield _gaps(answer.result.accepted_unseen)
+def _ignored(summary: Answer) -> Iterator[str]:
+    for fold in problems.folded(summary.result.accepted):
+        yield screen.bullets([f"{folding.title(fold, summary)} [{fold[0].id}]"])
+    yield _gaps(summary.result.accepted_unseen)
 
 
 def _passed(result: Diagnoses) -> Iterator[str]:
@@ -95,36 +99,38 @@ def _passed(result: Diagnoses) -> Iterator[str]:
         )
 
 
-def _timeline(answer: Answer, *, verbose: bool) -> str:
-    moments = list(answer.result.timeline) if verbose else _relevant_moments(answer)
-    if len(moments) < 2:  # noqa: PLR2004  one event has no order
+def _timeline(summary: Answer, *, verbose: bool) -> str:
+    events = list(summary.result.timeline) if verbose else _relevant_moments(summary)
+    if len(events) < 2:  # noqa: PLR2004  one event has no order
         return ""
-    now = answer.result.examined_at
+    now = summary.result.examined_at
     rows = (
         (
-            answer.clock(moment.at),
-            lasting(max(0, now - moment.at)) if now else "",
-            f"{answer.name(moment.place)}: {moment.event}" if moment.place else moment.event,
+            summary.format_time(event.at),
+            lasting(max(0, now - event.at)) if now else "",
+            f"{summary.name(event.place)}: {event.event}" if event.place else event.event,
         )
-        for moment in sorted(moments, key=lambda moment: moment.at)
+        for event in sorted(events, key=lambda event: event.at)
     )
     headers = ("time (UTC)", "ago", "event")
     return _section("Timeline", screen.table(headers, rows, right=["ago"], indent=screen.INDENT))
 
 
-def _relevant_moments(answer: Answer) -> list[Moment]:
+def _relevant_moments(summary: Answer) -> list[Moment]:
     """Return the events of the affected queues, the logs and the server, if anything is amiss."""
-    result = answer.result
-    if not (answer.problems or answer.statuses or result.concerns or result.has_logs):
+    result = summary.result
+    if not (summary.problems or summary.statuses or result.concerns or result.has_logs):
         return []
-    places = list(answer.statuses)[:TIMELINE_QUEUES]
-    if not places:  # a server problem is most visible in the most recently active queue
-        of_queues = (moment for moment in result.timeline if moment.place)
-        places = [moment.place for moment in sorted(of_queues, key=lambda moment: -moment.at)[:1]]
-    moments = [moment for moment in result.timeline if moment.place in ("", *places)]
+    queue_names = list(summary.statuses)[:TIMELINE_QUEUES]
+    if not queue_names:  # a server problem is most visible in the most recently active queue
+        queue_events = (event for event in result.timeline if event.place)
+        queue_names = [
+            event.place for event in sorted(queue_events, key=lambda event: -event.at)[:1]
+        ]
+    events = [event for event in result.timeline if event.place in ("", *queue_names)]
     losses = (loss for finding in result.found for loss in finding.losses)
-    moments += (Moment(loss.at, f"jobs were lost ({loss.kind or 'deletion'})") for loss in losses)
-    return moments
+    events += (Moment(loss.at, f"jobs were lost ({loss.kind or 'deletion'})") for loss in losses)
+    return events
 
 
 def log_advice(result: Diagnoses) -> str:
@@ -135,11 +141,11 @@ def log_advice(result: Diagnoses) -> str:
     return f"pass the log of a worker or of Redis. Many causes show only there:\n  {command}"
 
 
-def _next_steps(answer: Answer) -> str:
-    result, with_log = answer.result, log_advice(answer.result)
-    if answer.problems:
-        findings = (finding for problem in answer.problems for finding in problem.findings)
-        is_open = with_log and any(finding.has_open_cause for finding in findings)
-        return screen.advice(f"To narrow down the cause, {with_log}") if is_open else ""
-    steps = [screen.item(capitalized(step)) for step in (with_log, *result.next_steps) if step]
+def _next_steps(summary: Answer) -> str:
+    result, log_hint = summary.result, log_advice(summary.result)
+    if summary.problems:
+        findings = (finding for problem in summary.problems for finding in problem.findings)
+        is_open = log_hint and any(finding.has_uncertain_cause for finding in findings)
+        return screen.advice(f"To narrow down the cause, {log_hint}") if is_open else ""
+    steps = [screen.item(capitalized(step)) for step in (log_hint, *result.next_steps) if step]
     return _section("If something still seems wrong", screen.lines(*steps))

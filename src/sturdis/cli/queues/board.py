@@ -46,7 +46,7 @@ def board(
     from sturdis.queues import board as serving
 
     command = serving.command(modules)
-    with place.reached(output, target, "queues board", reads_only=not writes) as server:
+    with place.connect(output, target, "queues board", reads_only=not writes) as server:
         if server.unreached:
             raise TargetError(
                 "target.cluster",
@@ -56,7 +56,7 @@ def board(
                 f"  {server.commands.sturdis('queues')}",
             )
         group = server.sentinels if server.kind == "sentinel" else None
-        page = serving.Board(
+        dashboard = serving.Board(
             command,
             server.address,
             port=port,
@@ -65,12 +65,12 @@ def board(
             sentinels=failover.sentinel_addresses(server) if group else (),
             nodes=server.masters if server.kind == "cluster" else (),
         )
-        with page, contextlib.suppress(KeyboardInterrupt):
+        with dashboard, contextlib.suppress(KeyboardInterrupt):
             text = screen.lines(
                 screen.suggestion(
-                    f"Open this URL to browse the queues on {server.name}:", page.url
+                    f"Open this URL to browse the queues on {server.name}:", dashboard.url
                 ),
                 "Press Ctrl-C to stop.",
             )
-            output.answer({"url": page.url, "target": server.name}, text)
-            page.wait()
+            output.print_result({"url": dashboard.url, "target": server.name}, text)
+            dashboard.wait()

@@ -40,7 +40,7 @@ class ChangeOptions:
     dry_run: bool
     yes: bool
 
-    def file(self, task: str) -> Path | None:
+    def get_export_path(self, task: str) -> Path | None:
         """Return the path of the undo export; None with `--no-export`."""
         if not self.saves:
             return None
@@ -54,7 +54,7 @@ def change_options(command: Command, *, deletes: bool = True) -> Command:
     """
 
     @functools.wraps(command)
-    def gathered(
+    def wrapper(
         *arguments: Any,
         export: Path | None,
         no_export: bool,
@@ -83,7 +83,7 @@ def change_options(command: Command, *, deletes: bool = True) -> Command:
         dry_run_option,
         yes_option,
     )
-    return functools.reduce(lambda inner, option: option(inner), reversed(options), gathered)
+    return functools.reduce(lambda inner, option: option(inner), reversed(options), wrapper)
 
 
 def ask(how: ChangeOptions, refused: str) -> None:
@@ -133,9 +133,9 @@ def reporting_interrupt(
     try:
         yield
     except KeyboardInterrupt:
-        if done := details.get("jobs"):
-            jobs = counted(int(str(done)), "job")
-            output.aside(screen.lines(f"Stopped {task} after at least {jobs}.", undoing))
+        if job_count := details.get("jobs"):
+            jobs = counted(int(str(job_count)), "job")
+            output.info(screen.lines(f"Stopped {task} after at least {jobs}.", undoing))
         raise
 
 
@@ -181,28 +181,28 @@ def clean(
     from sturdis.queues import clean as cleaning
 
     names = [named(queue) for queue in queues]
-    with place.opened(output, target, "queues clean", *queues) as (link, name, commands):
+    with place.open_connection(output, target, "queues clean", *queues) as (conn, name, commands):
         with search_progress(output, "Looking for old jobs") as on_progress:
             retention = cleaning.Retention(keep, keep_failed)
-            plan = cleaning.plan(link, names, retention, progress=on_progress)
+            plan = cleaning.plan(conn, names, retention, progress=on_progress)
         if how.dry_run or not plan.parts:
             _show_plan(output, name, plan, retention)
             return changing_status(plan.coverage)
-        file = how.file("clean")
+        file = how.get_export_path("clean")
         output.text(_plan_text(name, plan, file) + "\n", err=True)
         ask(how, "nothing was deleted")
-        undoing = undo(commands, file)
-        _clean(output, link, name, plan, file, undoing, until_free=until_free)
+        undo_hint = undo(commands, file)
+        _clean(output, conn, name, plan, file, undo_hint, until_free=until_free)
     return changing_status(plan.coverage)
 
 
 def _clean(
     output: Output,
-    link: "Link",
+    conn: "Link",
     target: str,
     plan: "CleanPlan",
     file: Path | None,
-    undoing: str,
+    undo_hint: str,
     *,
     until_free: bool,
 ) -> None:
@@ -213,41 +213,42 @@ def _clean(
     from sturdis.queues.undo_file import Export
 
     log_entry: dict[str, object] = {"jobs": 0, "events": 0, "export": file and str(file.absolute())}
-    planned = sum(part.count for part in plan.parts if part.kind != "events")
+    total_jobs = sum(part.count for part in plan.parts if part.kind != "events")
     with (
-        logged(output, "clean", target, log_entry, undoing),
-        Export(file, server=target, db=link.db, reason="clean") as export,
+        logged(output, "clean", target, log_entry, undo_hint),
+        Export(file, server=target, db=conn.db, reason="clean") as export,
         progress.task(output, _DELETING) as show,
     ):
 
         def record_progress(totals: "Cleaned") -> None:
             log_entry.update(jobs=totals.jobs, events=totals.events)
-            show(_DELETING, totals.jobs, planned, "jobs")
+            show(_DELETING, totals.jobs, total_jobs, "jobs")
 
-        cleaned = cleaning.clean(link, plan, export, done=record_progress, until_free=until_free)
+        cleaned = cleaning.clean(conn, plan, export, done=record_progress, until_free=until_free)
         record_progress(cleaned)
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         after = memory.total_use(masters)
     if output.json:
         memory_now = {"used": after.used, "maxmemory": after.limit}
-        more = {"others": cleaned.others, **memory_now, "coverage": plan.coverage.values()}
-        output.value({"target": target, **log_entry, **more})
+        extra_fields = {"others": cleaned.others, **memory_now, "coverage": plan.coverage.to_dict()}
+        output.print_json({"target": target, **log_entry, **extra_fields})
         return
     if cleaned.others:
-        shown = ", ".join(map(printable, cleaned.others[:SHOWN]))
+        entry_names = ", ".join(map(printable, cleaned.others[:SHOWN]))
         others = counted(
             len(cleaned.others), "entry that is not a job", "entries that are not jobs"
         )
-        output.warning(f"skipped {others}: {shown}")
+        output.warning(f"skipped {others}: {entry_names}")
     deleted = f"{counted(cleaned.jobs, 'job')} and {counted(cleaned.events, 'event')}"
-    used = f"Memory usage is now {after}. Before, it was {human_bytes(plan.use.used)}."
+    usage_text = f"Memory usage is now {after}. Before, it was {human_bytes(plan.use.used)}."
     output.text(
         screen.sections(
             screen.lines(
-                screen.headline(f"Deleted {deleted} from {target}", "green"), screen.paragraph(used)
+                screen.headline(f"Deleted {deleted} from {target}", "green"),
+                screen.paragraph(usage_text),
             ),
             _gaps(plan),
-            undoing if cleaned.jobs else "",
+            undo_hint if cleaned.jobs else "",
         )
     )
 
@@ -269,8 +270,10 @@ def _show_plan(output: Output, target: str, plan: "CleanPlan", retention: "Reten
             }
             for part in plan.parts
         ]
-        coverage = plan.coverage.values()
-        output.value({"target": target, "bytes": plan.size, "parts": parts, "coverage": coverage})
+        coverage = plan.coverage.to_dict()
+        output.print_json(
+            {"target": target, "bytes": plan.size, "parts": parts, "coverage": coverage}
+        )
     elif plan.parts:
         output.text(screen.sections(_plan_text(target, plan, None), screen.DRY_RUN))
     else:
@@ -285,7 +288,7 @@ def _nothing_text(target: str, plan: "CleanPlan", retention: "Retention") -> str
     options = {"completed": "--keep", "failed": "--keep-failed"}
     reasons = [
         f"No {state} jobs are older than {_period(seconds)} ({options[state]})."
-        for state, seconds in retention.ages()
+        for state, seconds in retention.iter_max_ages()
     ]
     size = human_bytes(EVENTS_BYTES)
     reasons.append(f"No event stream exceeds both {EVENTS_KEPT:,} events and {size}.")
@@ -306,8 +309,8 @@ def _period(seconds: float) -> str:
 def _plan_text(target: str, plan: "CleanPlan", file: Path | None) -> str:
     rows = [*map(_row, plan.parts[:SHOWN])]
     notes = [f"Memory usage is {plan.use}."]
-    if more := plan.parts[SHOWN:]:
-        count = sum(part.count for part in more)
+    if hidden_parts := plan.parts[SHOWN:]:
+        count = sum(part.count for part in hidden_parts)
         notes.insert(
             0, f"Not shown: {counted(count, 'more job or event', 'more jobs and events')}."
         )

@@ -56,19 +56,23 @@ def check(
 
     names = [*map(named, queues)]
     with (
-        place.reached(output, target, "queues check", *queues, reads_only=True) as reached,
-        reached.link() as link,
-        scripts.allowed(link, f"cannot read the queues on {reached.name}"),
+        place.connect(output, target, "queues check", *queues, reads_only=True) as connected_server,
+        connected_server.link() as conn,
+        scripts.allowed(conn, f"cannot read the queues on {connected_server.name}"),
         step_progress(output) as progress,
     ):
-        of_up = reached.running.spec.ignore if reached.running and not place.spec else ()
-        rules = (*with_spec(output, ignore, place.spec), *of_up)
-        measure = checking.can_measure(link)
-        report = checking.check(link, names=names, measure=measure, progress=progress, ignore=rules)
-    server, commands = reached.name, reached.commands
+        local_rules = (
+            connected_server.running.spec.ignore
+            if connected_server.running and not place.spec
+            else ()
+        )
+        rules = (*with_spec(output, ignore, place.spec), *local_rules)
+        measure = checking.can_measure(conn)
+        report = checking.check(conn, names=names, measure=measure, progress=progress, ignore=rules)
+    server, commands = connected_server.name, connected_server.commands
     warn_of_unused(output, ignore, _subjects(report))
     if output.json:
-        output.value({"target": server, **report_values(report, commands)})
+        output.print_json({"target": server, **report_values(report, commands)})
     else:
         lines = problem_lines(report.problems, commands, shows_all=bool(names))
         output.text(
@@ -99,17 +103,19 @@ def problem_lines(
 
     for _kind, group in groupby(found, key=lambda problem: problem.kind):
         first, *others = group
-        shown = others if shows_all else others[: SHOWN - 1]
+        listed_problems = others if shows_all else others[: SHOWN - 1]
         yield screen.problem(first.severity.value, first.kind.value, headline(first))
         for detail in filter(None, (_examples(first), first.effect)):
             yield screen.paragraph(detail, screen.INDENT)
-        if fixes := [cure_line(cure, commands, first.queue.db) for cure in first.cure]:
+        if fixes := [
+            cure_line(suggested_fix, commands, first.queue.db) for suggested_fix in first.fixes
+        ]:
             fix = "\n".join((fixes[0], *map(capitalized, fixes[1:])))
             yield screen.advice(fix, "Fix:", screen.INDENT)
         if others:
-            entries = [screen.lines(headline(other), _examples(other)) for other in shown]
-            if more := len(others) - len(shown):
-                entries.append(f"{counted(more, 'more queue')} (use --json to list all)")
+            entries = [screen.lines(headline(other), _examples(other)) for other in listed_problems]
+            if hidden_count := len(others) - len(listed_problems):
+                entries.append(f"{counted(hidden_count, 'more queue')} (use --json to list all)")
             yield screen.paragraph("Other queues have the same problem:", screen.INDENT)
             yield screen.bullets(entries, 2 * screen.INDENT)
         yield ""
@@ -129,23 +135,23 @@ def cure_line(cure: "Cure", commands: "Commands", db: int | None = None) -> str:
     return f"{cure.note}, {command}" if condition else f"{cure.note}:\n  {command}"
 
 
-def _command(cure: "Cure", commands: "Commands", db: int | None) -> str:
+def _command(fix: "Cure", commands: "Commands", db: int | None) -> str:
     from sturdis.health.doctor.judge.advice import in_database
 
     # `check` and `repair` search all databases. Other commands must specify the queue's database,
     # or they would act on a queue of the same name in the target's database.
-    database = None if cure.words[1] in ("check", "repair") else db
-    return in_database(commands, database, " ".join(cure.words[:2]), *cure.words[2:])
+    database = None if fix.words[1] in ("check", "repair") else db
+    return in_database(commands, database, " ".join(fix.words[:2]), *fix.words[2:])
 
 
 def _examples(problem: "Problem") -> str:
     if not problem.examples:
         return problem.evidence and f"{capitalized(problem.evidence)}."
     first, *others = problem.examples
-    more = ", …" if problem.count > len(problem.examples) else ""
+    ellipsis = ", …" if problem.count > len(problem.examples) else ""
     if not problem.evidence:
-        return f"Affected: {', '.join(problem.examples)}{more}"
-    return f"Affected: {', '.join((f'{first} ({problem.evidence})', *others))}{more}"
+        return f"Affected: {', '.join(problem.examples)}{ellipsis}"
+    return f"Affected: {', '.join((f'{first} ({problem.evidence})', *others))}{ellipsis}"
 
 
 def _summary(server: str, report: "Report") -> str:
@@ -155,11 +161,11 @@ def _summary(server: str, report: "Report") -> str:
     color = next((COLORS[name] for name in COLORS if name in severities), "green")
     if not (faults or report.is_complete):
         color = "yellow"
-    scanned = f"Scanned {counted(report.keys_checked, 'key')} on {server}."
+    details = f"Scanned {counted(report.keys_checked, 'key')} on {server}."
     if ignored := len(report.accepted) + report.accepts_gaps:
-        scanned += f" {counted(ignored, 'finding was', 'findings were')} ignored."
-    found = f"{problems} found in {counted(len(report.queues), 'queue')}"
-    return screen.lines(screen.headline(found, color), screen.paragraph(scanned))
+        details += f" {counted(ignored, 'finding was', 'findings were')} ignored."
+    title = f"{problems} found in {counted(len(report.queues), 'queue')}"
+    return screen.lines(screen.headline(title, color), screen.paragraph(details))
 
 
 def report_values(report: "Report", commands: "Commands") -> dict[str, object]:
@@ -171,7 +177,7 @@ def report_values(report: "Report", commands: "Commands") -> dict[str, object]:
         "keys": report.keys_checked,
         "complete": report.is_complete,
         "gaps": report.gaps,
-        "coverage": report.coverage.values(),
+        "coverage": report.coverage.to_dict(),
     }
 
 
@@ -191,9 +197,9 @@ def problem_values(problem: "Problem", commands: "Commands") -> dict[str, object
         "effect": problem.effect,
         "cures": [
             {
-                "command": _command(cure, commands, problem.queue.db) if cure.words else None,
-                "note": cure.note,
+                "command": _command(fix, commands, problem.queue.db) if fix.words else None,
+                "note": fix.note,
             }
-            for cure in problem.cure
+            for fix in problem.fixes
         ],
     }

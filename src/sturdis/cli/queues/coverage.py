@@ -46,7 +46,7 @@ def gap_list(title: str, gaps: "Sequence[str]") -> str:
 
 def reading_status(coverage: "Coverage") -> int:
     """Return the exit code for a read-only command, which is 3 if a master was not scanned."""
-    return errors.UNDETERMINED if coverage.lacks_nodes else errors.OK
+    return errors.UNDETERMINED if coverage.has_missing_nodes else errors.OK
 
 
 def changing_status(coverage: "Coverage") -> int:

@@ -45,19 +45,19 @@ def text(found: Detail, commands: Commands = PLAIN, facts: Sequence[str] = ()) -
 def _summary(detail: Detail, facts: Sequence[str]) -> str:
     snapshot = detail.snapshot
     states = ", ".join(f"{number:,} {state}" for state, number in snapshot.counts.items() if number)
-    release = f" (BullMQ {snapshot.release})" if snapshot.release else ""
+    version = f" (BullMQ {snapshot.release})" if snapshot.release else ""
     empty = "no jobs outside of groups" if detail.has_groups else "no jobs"
     notes = []
     if snapshot.is_paused:
-        by = snapshot.paused_by
-        notes.append(f"The queue was paused {by}" if by else "The queue is paused.")
+        paused_by = snapshot.paused_by
+        notes.append(f"The queue was paused {paused_by}" if paused_by else "The queue is paused.")
     if detail.has_groups:
         check = f"`{sturdis()} queues check`"
         notes.append(f"The queue uses BullMQ Pro groups. Run {check} to count the jobs in them.")
     if snapshot.is_limited:
         notes.append("The queue is currently rate limited.")
     return screen.lines(
-        screen.headline(f"{snapshot.queue}{release}: {states or empty}"),
+        screen.headline(f"{snapshot.queue}{version}: {states or empty}"),
         *map(screen.paragraph, notes),
         screen.bullets(map(capitalized, facts)),
     )
@@ -75,8 +75,8 @@ def _failures(detail: Detail, commands: Commands) -> Iterator[str]:
         )
         title = ""
     notes = []
-    if others := detail.failures[SHOWN:]:
-        notes.append(f"{capitalized(left_out(others))}. Use --json to list all.")
+    if hidden_groups := detail.failures[SHOWN:]:
+        notes.append(f"{capitalized(left_out(hidden_groups))}. Use --json to list all.")
     if unread := _unread(detail):
         notes.append(f"{not_read(unread)}.")
     yield screen.lines(*(screen.paragraph(note, screen.INDENT) for note in notes))

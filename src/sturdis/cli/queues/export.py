@@ -53,62 +53,68 @@ def export(
     from sturdis.queues import export_run
 
     names = [named(queue) for queue in queues]
-    verb = ("queues export", *queues, "--output", str(file))
+    subcommand = ("queues export", *queues, "--output", str(file))
     with (
-        place.opened(output, target, *verb, reads_only=True) as (link, server, _commands),
+        place.open_connection(output, target, *subcommand, reads_only=True) as (
+            link,
+            server,
+            _commands,
+        ),
         progress.task(output, "Exporting") as show,
     ):
-        exported = export_run.export(
+        export_result = export_run.export(
             link, file, names, server=server, skips_large=True,
             progress=lambda jobs: show("Exporting", jobs, unit="jobs"),
         )  # fmt: skip
-    for warning in _warnings(exported):
+    for warning in _warnings(export_result):
         output.warning(warning)
     if file.suffix == ".gz":
         output.warning(f"{file} is not compressed. Exports are always written as plain text.")
     if output.json:
-        output.value({"target": server, "file": str(file.absolute()), **_values(exported)})
+        output.print_json(
+            {"target": server, "file": str(file.absolute()), **_values(export_result)}
+        )
     else:
-        output.text(_summary(server, file, exported, is_search=not names))
-    return errors.OK if exported.coverage.is_complete else errors.UNDETERMINED
+        output.text(_summary(server, file, export_result, is_search=not names))
+    return errors.OK if export_result.coverage.is_complete else errors.UNDETERMINED
 
 
-def _values(exported: "Exported") -> dict[str, object]:
-    tally = exported.tally
-    states: dict[object, dict[str, int]] = {queue: {} for queue in exported.queues}
-    for (queue, state), number in tally.jobs.items():
+def _values(export_result: "Exported") -> dict[str, object]:
+    counts = export_result.tally
+    states: dict[object, dict[str, int]] = {queue: {} for queue in export_result.queues}
+    for (queue, state), number in counts.jobs.items():
         states[queue][state] = number
-    unwritable = sum(map(len, tally.unwritable.values()))
+    unwritable = sum(map(len, counts.unwritable.values()))
     return {
-        "bytes": exported.size,
-        "jobs": tally.jobs.total(),
-        "schedulers": tally.schedulers,
+        "bytes": export_result.size,
+        "jobs": counts.jobs.total(),
+        "schedulers": counts.schedulers,
         "queues": [
             {"prefix": queue.prefix, "queue": queue.name, "db": queue.db, "counts": states[queue]}
-            for queue in exported.queues
+            for queue in export_result.queues
         ],
-        "unknown_keys": tally.unknown_keys.total() + unwritable,
+        "unknown_keys": counts.unknown_keys.total() + unwritable,
         "unwritable_jobs": unwritable,
-        "children_outside": sorted(map(escaped, tally.outside)),
-        "coverage": exported.coverage.values(),
+        "children_outside": sorted(map(escaped, counts.outside)),
+        "coverage": export_result.coverage.to_dict(),
     }
 
 
-def _summary(server: str, file: Path, exported: "Exported", *, is_search: bool) -> str:
-    tally, coverage = exported.tally, exported.coverage
-    count = len(exported.queues)
-    queues = str(exported.queues[0]) if count == 1 else counted(count, "queue")
+def _summary(server: str, file: Path, export_result: "Exported", *, is_search: bool) -> str:
+    counts, coverage = export_result.tally, export_result.coverage
+    count = len(export_result.queues)
+    queues = str(export_result.queues[0]) if count == 1 else counted(count, "queue")
     states: Counter[str] = Counter()
-    for (_queue, state), number in tally.jobs.items():
+    for (_queue, state), number in counts.jobs.items():
         states[state] += number
     details = (
         ("Server", server),
         ("Jobs", ", ".join(f"{number:,} {state}" for state, number in states.most_common())),
-        ("Schedulers", f"{tally.schedulers:,}" if tally.schedulers else ""),
-        ("File size", human_bytes(exported.size)),
+        ("Schedulers", f"{counts.schedulers:,}" if counts.schedulers else ""),
+        ("File size", human_bytes(export_result.size)),
         ("Coverage", str(coverage) if is_search and coverage.is_complete else ""),
     )
-    result = f"Exported {counted(tally.jobs.total(), 'job')} from {queues} to {file}"
+    result = f"Exported {counted(counts.jobs.total(), 'job')} from {queues} to {file}"
     return screen.sections(
         screen.headline(result, "green" if coverage.is_complete else "yellow"),
         screen.fields(details),
@@ -116,23 +122,23 @@ def _summary(server: str, file: Path, exported: "Exported", *, is_search: bool) 
     )
 
 
-def _warnings(exported: "Exported") -> "Iterator[str]":
-    tally = exported.tally
-    if tally.outside:
-        names = ", ".join(map(printable, sorted(tally.outside)[:SHOWN]))
+def _warnings(export_result: "Exported") -> "Iterator[str]":
+    counts = export_result.tally
+    if counts.outside:
+        names = ", ".join(map(printable, sorted(counts.outside)[:SHOWN]))
         yield f"some parent jobs have children in other queues. Export these queues too: {names}"
-    if tally.unknown_keys:
-        names = ", ".join(str(queue) for queue, _keys in tally.unknown_keys.most_common(SHOWN))
-        yield f"skipped {counted(tally.unknown_keys.total(), 'unrecognized key')} in {names}"
-    for queue, ids in [*tally.unwritable.items()][:SHOWN]:
+    if counts.unknown_keys:
+        names = ", ".join(str(queue) for queue, _keys in counts.unknown_keys.most_common(SHOWN))
+        yield f"skipped {counted(counts.unknown_keys.total(), 'unrecognized key')} in {names}"
+    for queue, ids in [*counts.unwritable.items()][:SHOWN]:
         names = ", ".join(sorted(job.decode() for job in ids))
         yield (
             f"skipped {counted(len(ids), 'job')} in {queue}: {names}. These IDs collide with "
             "BullMQ's own key names, so they cannot be restored from an export"
         )
-    if tally.unread:
-        keys = [printable(key.decode(errors="replace")) for key in sorted(tally.unread)]
+    if counts.unread:
+        keys = [printable(key.decode(errors="replace")) for key in sorted(counts.unread)]
         yield f"skipped {listed(keys, SHOWN)}. Increase maxmemory, then export again"
-    if tally.idle_schedulers:
-        idle = counted(tally.idle_schedulers, "scheduler has", "schedulers have")
+    if counts.idle_schedulers:
+        idle = counted(counts.idle_schedulers, "scheduler has", "schedulers have")
         yield f"{idle} no next job and will not fire"

@@ -53,28 +53,30 @@ class TaskGroup(FoldingGroup):
         is_help = bool(args) and args[0] in ctx.help_option_names
         if is_help or (ctx.resilient_parsing and not args):
             return super().parse_args(ctx, args)
-        listing = self.commands["list"]
-        assert isinstance(listing, TargetCommand)  # noqa: S101  for the type checker
-        options, arguments, _literal = listing.split(ctx, args)
-        typed = {index: args[index].partition("=")[0] for index in options}
+        list_command = self.commands["list"]
+        assert isinstance(list_command, TargetCommand)  # noqa: S101  for the type checker
+        options, arguments, _literal = list_command.classify_args(ctx, args)
+        option_names = {index: args[index].partition("=")[0] for index in options}
         # Options and a URL may come before the subcommand.
         first = next((index for index in arguments if not addresses.has_scheme(args[index])), None)
         # An argument that follows an option unknown to `list` may be that option's value.
-        known = {name for param in listing.get_params(ctx) for name in param.opts}
-        if first is None or any(name not in known for at, name in typed.items() if at < first):
+        known_options = {name for param in list_command.get_params(ctx) for name in param.opts}
+        if first is None or any(
+            name not in known_options for position, name in option_names.items() if position < first
+        ):
             return super().parse_args(ctx, ["list", *args])
 
-        word = args[first]
-        if self.get_command(ctx, word):
-            return super().parse_args(ctx, [word, *args[:first], *args[first + 1 :]])
-        if _NAME.fullmatch(word) and not _is_address(word) and not ctx.resilient_parsing:
+        arg = args[first]
+        if self.get_command(ctx, arg):
+            return super().parse_args(ctx, [arg, *args[:first], *args[first + 1 :]])
+        if _NAME.fullmatch(arg) and not _is_address(arg) and not ctx.resilient_parsing:
             # `list` takes one server, so this cannot be a host if another argument or server is
             # given.
-            if len(arguments) > 1 or {OPTION, "--context"} & set(typed.values()):
-                ctx.ensure_object(Output).json |= "--json" in typed.values()
-                hint = self._hint(ctx, word, _same_server(args))
-                raise suggestions.no_such_command(ctx.command_path, word, self.commands, hint)
-            ctx.meta[_HOST_WORD] = word
+            if len(arguments) > 1 or {OPTION, "--context"} & set(option_names.values()):
+                ctx.ensure_object(Output).json |= "--json" in option_names.values()
+                hint = self._build_hint(ctx, arg, _same_server(args))
+                raise suggestions.no_such_command(ctx.command_path, arg, self.commands, hint)
+            ctx.meta[_HOST_WORD] = arg
         return super().parse_args(ctx, ["list", *args])
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -86,28 +88,28 @@ class TaskGroup(FoldingGroup):
         try:
             return super().invoke(ctx)
         except SturdisError as error:
-            word = ctx.meta.get(_HOST_WORD)
-            if word and (advice := self._advice_after(ctx, error, word)):
+            arg = ctx.meta.get(_HOST_WORD)
+            if arg and (advice := self._explain_host_error(ctx, error, arg)):
                 error.do = advice
             raise
 
-    def _advice_after(self, ctx: click.Context, error: SturdisError, word: str) -> str:
+    def _explain_host_error(self, ctx: click.Context, error: SturdisError, arg: str) -> str:
         if isinstance(error, TargetError) and isinstance(error.__cause__, socket.gaierror):
-            error.what = f"{word!r} is neither a command of `queues` nor a known host"
+            error.what = f"{arg!r} is neither a command of `queues` nor a known host"
             error.why = f"the DNS lookup failed: {error.why}"
-            return f"{self._hint(ctx, word, PLAIN)}\nIf you meant a host, check its name"
+            return f"{self._build_hint(ctx, arg, PLAIN)}\nIf you meant a host, check its name"
         if isinstance(error, UsageError) and error.code == "usage.address":
             # Do not echo the argument: `host:secret` looks like `prefix:queue`.
             return f"{error.do}\nIf you meant a queue, run:\n  {ctx.command_path} show QUEUE"
         return ""
 
-    def _hint(self, ctx: click.Context, word: str, commands: Commands) -> str:
+    def _build_hint(self, ctx: click.Context, arg: str, commands: Commands) -> str:
         """Return a hint for an argument that may be a mistyped subcommand or a queue name."""
         # `host:secret` looks like `prefix:queue`.
-        show = commands.sturdis("queues show", "QUEUE" if ":" in word else word)
-        meant = next((name for name, words in SYNONYMS.items() if word in words), "")
-        if meant := meant or closest(word.lower(), list(self.commands)):
-            did_you_mean = suggestions.did_you_mean(ctx.command_path, meant)
+        show = commands.sturdis("queues show", "QUEUE" if ":" in arg else arg)
+        subcommand = next((name for name, synonyms in SYNONYMS.items() if arg in synonyms), "")
+        if subcommand := subcommand or closest(arg.lower(), list(self.commands)):
+            did_you_mean = suggestions.did_you_mean(ctx.command_path, subcommand)
             return f"{did_you_mean}\nIf you meant a queue, run:\n  {show}"
         return f"to show the queue with that name, run:\n  {show}"
 
@@ -118,18 +120,18 @@ class TaskGroup(FoldingGroup):
         return super().shell_complete(ctx, incomplete)
 
 
-def _is_address(word: str) -> bool:
+def _is_address(arg: str) -> bool:
     """Return whether an argument has a port or otherwise looks like a server address."""
-    return word == "localhost" or re.fullmatch(r"(?:.*:)?[0-9.]+", word) is not None
+    return arg == "localhost" or re.fullmatch(r"(?:.*:)?[0-9.]+", arg) is not None
 
 
 def _same_server(args: list[str]) -> Commands:
     """Return a `Commands` for the address or the context in a command line."""
-    words = [part for word in args for part in (word.split("=", 1) if word[:2] == "--" else [word])]
-    values = dict(pairwise(words))
-    typed = values.get(OPTION) or next(filter(addresses.has_scheme, words), None)
-    if typed is None:
+    tokens = [part for arg in args for part in (arg.split("=", 1) if arg[:2] == "--" else [arg])]
+    values = dict(pairwise(tokens))
+    raw_address = values.get(OPTION) or next(filter(addresses.has_scheme, tokens), None)
+    if raw_address is None:
         return Commands(context=values.get("--context"))
-    address = addresses.parse(typed)
+    address = addresses.parse(raw_address)
     password_file = "-" if address.password else values.get("--password-file")
     return Commands(str(address), password_file)

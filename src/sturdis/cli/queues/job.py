@@ -41,10 +41,10 @@ def text(found: JobDetail) -> str:
 
 
 def _cut(value: str) -> str:
-    more = len(value) - LONGEST
-    if more <= 0:
+    excess = len(value) - LONGEST
+    if excess <= 0:
         return value
-    return f"{value[:LONGEST]}… ({counted(more, 'more character')}, use --json to see all)"
+    return f"{value[:LONGEST]}… ({counted(excess, 'more character')}, use --json to see all)"
 
 
 def _rows(detail: JobDetail) -> Iterator[tuple[str, str]]:
@@ -54,8 +54,8 @@ def _rows(detail: JobDetail) -> Iterator[tuple[str, str]]:
     if (due := _due_ms(detail)) is not None:
         yield "due", _time(b"%d" % due)
     options = _decoded(detail, b"opts")
-    allowed = options.get("attempts") if isinstance(options, dict) else None
-    yield "attempts", f"{_attempts(detail)} of {allowed or 1}"
+    max_attempts = options.get("attempts") if isinstance(options, dict) else None
+    yield "attempts", f"{_attempts(detail)} of {max_attempts or 1}"
     yield "starts", to_text(fields.get(b"ats", b""))
     yield "stalls", to_text(fields.get(b"stc") or fields.get(b"stalledCounter", b""))
     yield from ((label, to_text(fields.get(name, b""))) for label, name in VALUES.items())
@@ -65,8 +65,8 @@ def _rows(detail: JobDetail) -> Iterator[tuple[str, str]]:
         yield from _listed("stack", [line.strip() for line in str(traces[-1]).split("\n")])
     logs = [*map(to_text, detail.job.more.get("logs", ()))]
     hidden = f"({counted(len(logs) - SHOWN, 'earlier line')}, use --json to see all)"
-    earlier = [hidden] if len(logs) > SHOWN else []
-    yield from _listed("logs", earlier + logs[-SHOWN:], most=SHOWN + 1)
+    truncation_note = [hidden] if len(logs) > SHOWN else []
+    yield from _listed("logs", truncation_note + logs[-SHOWN:], limit=SHOWN + 1)
     yield "parent", to_text(fields.get(b"parentKey", b""))
     if children := detail.children:
         counts = Counter(child.status for child in children)
@@ -78,18 +78,18 @@ def _rows(detail: JobDetail) -> Iterator[tuple[str, str]]:
         yield from _listed("", [line.rstrip() for line in lines])
 
 
-def _listed(label: str, lines: list[str], most: int = SHOWN) -> Iterator[tuple[str, str]]:
-    for number, line in enumerate(lines[:most]):
+def _listed(label: str, lines: list[str], limit: int = SHOWN) -> Iterator[tuple[str, str]]:
+    for number, line in enumerate(lines[:limit]):
         yield "" if number else label, f"| {line}"
-    if len(lines) > most:
-        yield "", f"({len(lines) - most:,} more, use --json to see all)"
+    if len(lines) > limit:
+        yield "", f"({len(lines) - limit:,} more, use --json to see all)"
 
 
-def _time(stored: bytes) -> str:
+def _time(raw_value: bytes) -> str:
     try:
-        return f"{datetime.fromtimestamp(int(stored) / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+        return f"{datetime.fromtimestamp(int(raw_value) / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
     except (ValueError, OverflowError, OSError):
-        return to_text(stored)
+        return to_text(raw_value)
 
 
 def _due_ms(detail: JobDetail) -> int | None:
@@ -98,18 +98,18 @@ def _due_ms(detail: JobDetail) -> int | None:
 
 
 def _attempts(detail: JobDetail) -> int:
-    stored = detail.job.fields.get(b"atm") or detail.job.fields.get(b"attemptsMade", b"")
-    return int(stored) if stored.isdigit() else 0
+    raw_value = detail.job.fields.get(b"atm") or detail.job.fields.get(b"attemptsMade", b"")
+    return int(raw_value) if raw_value.isdigit() else 0
 
 
 def _decoded(detail: JobDetail, name: bytes) -> object:
     """Decode a field as JSON, falling back to text if it is not strictly valid JSON."""
-    stored = detail.job.fields.get(name) or b"null"
+    raw_value = detail.job.fields.get(name) or b"null"
     try:
-        value = loads(name.decode(), stored, int, float)
+        value = loads(name.decode(), raw_value, int, float)
         json.dumps(value, allow_nan=False)
     except (UnevaluableError, ValueError, RecursionError):
-        return to_text(stored)
+        return to_text(raw_value)
     return value
 
 

@@ -53,10 +53,10 @@ def unevaluated_text(unevaluated: "Unevaluated") -> str:
     )
 
 
-def _stayed_table(title: str, stayed: Mapping[bytes, str]) -> str:
+def _stayed_table(title: str, skip_reasons: Mapping[bytes, str]) -> str:
     """Format a table of skip reasons with example job IDs, if any jobs were skipped."""
     ids: dict[str, list[str]] = {}
-    for job, why in stayed.items():
+    for job, why in skip_reasons.items():
         ids.setdefault(why, []).append(escaped(job.decode(errors="replace")))
     rows = ((f"{len(jobs):,}", why, listed(jobs, REASONS)) for why, jobs in ids.items())
     table = screen.table(("jobs", "reason", "job IDs"), rows, right={"jobs"}, indent=screen.INDENT)
@@ -66,9 +66,9 @@ def _stayed_table(title: str, stayed: Mapping[bytes, str]) -> str:
 def plan_text(plan: "Plan", file: "Path | None") -> str:
     """Format a plan, including the jobs to change, the jobs to skip and the export path."""
     reasons = plan.selected.reasons
-    common = reasons.most_common(REASONS)
-    errors = [(f"{times:,}", printable(reason)) for reason, times in common]
-    if others := reasons.total() - sum(times for _reason, times in common):
+    top_reasons = reasons.most_common(REASONS)
+    errors = [(f"{count:,}", printable(reason)) for reason, count in top_reasons]
+    if others := reasons.total() - sum(count for _reason, count in top_reasons):
         errors.append((f"{others:,}", "(other errors)"))
     return screen.sections(
         screen.headline(_plan_headline(plan)),
@@ -80,7 +80,7 @@ def plan_text(plan: "Plan", file: "Path | None") -> str:
 
 
 def _plan_headline(plan: "Plan") -> str:
-    states = {state: len(places) for state, places in plan.selected.places.items()}
+    states = {state: len(positions) for state, positions in plan.selected.places.items()}
     if not plan.selected.count:
         cause = "" if plan.stayed else ": no matching jobs found"
         return f"Nothing to {plan.action} in {plan.queue}{cause}"
@@ -112,8 +112,8 @@ def _searched_text(plan: "Plan") -> str:
     searched = f"Only {', '.join(plan.states)} jobs were searched."
     if others := [state for state in CHANGEABLE[plan.action] if state not in plan.states]:
         options = " ".join(f"--state {state}" for state in others)
-        which = "the other states" if others[1:] else f"{others[0]} jobs"
-        return f"{searched} To search {which}, add {options}"
+        description = "the other states" if others[1:] else f"{others[0]} jobs"
+        return f"{searched} To search {description}, add {options}"
     return f"{searched} Jobs in other states cannot be {DONE[plan.action]}."
 
 

@@ -66,11 +66,11 @@ class SearchOptions:
     failed_before: float | None = None
 
     @property
-    def is_narrow(self) -> bool:
+    def has_filters(self) -> bool:
         """Whether there is any filter besides `--state`."""
-        return self.search(()).is_narrow
+        return self.to_search(()).has_filters
 
-    def search(self, default: Sequence[str], ids: Sequence[str] = ()) -> "Search":
+    def to_search(self, default: Sequence[str], ids: Sequence[str] = ()) -> "Search":
         """Build the `Search`; `default` gives the states to search without `--state`.
 
         Raises:
@@ -171,9 +171,9 @@ def _filters() -> "Sequence[Callable[[Any], Any]]":
 def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
     """Return a decorator that adds the filter options, passed to the command as `what`."""
 
-    def add(command: Command) -> Command:
+    def decorator(command: Command) -> Command:
         @functools.wraps(command)
-        def gathered(
+        def wrapper(
             *arguments: Any,
             state: Sequence[str],
             where_: str | None,
@@ -215,9 +215,9 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
             ),
             *_filters(),
         )
-        return functools.reduce(lambda inner, option: option(inner), reversed(options), gathered)
+        return functools.reduce(lambda inner, option: option(inner), reversed(options), wrapper)
 
-    return add
+    return decorator
 
 
 @click.command("find", cls=TargetCommand)
@@ -250,30 +250,30 @@ def find(
     from sturdis.queues import find as finding
     from sturdis.queues import undo_file
 
-    search, unevaluated = what.search(STATES), finding.Unevaluated()
+    search, unevaluated = what.to_search(STATES), finding.Unevaluated()
     if queue is None:
         return _find_everywhere(output, search, limit, target, place)
     with (
-        place.opened(output, target, "queues find", queue, reads_only=True) as (
+        place.open_connection(output, target, "queues find", queue, reads_only=True) as (
             link,
             _name,
             _commands,
         ),
-        _searching(output) as searched,
+        _searching(output) as counter,
     ):
-        jobs = finding.find(link, named(queue), search, searched.update, unevaluated)
+        jobs = finding.find(link, named(queue), search, counter.update, unevaluated)
         matches = finding.complete(link, named(queue), list(islice(jobs, limit)), unevaluated)
     if output.json:
         jobs_found = [undo_file.values(named(queue), match.state, match.job) for match in matches]
         values = queue_names(named(queue)) | {
             "queue": queue,
-            "searched": searched.total,
+            "searched": counter.total,
             "jobs": jobs_found,
         }
-        output.value(values | _unevaluated_values(unevaluated))
+        output.print_json(values | _unevaluated_values(unevaluated))
     else:
         rows = [*map(_row, matches)]
-        output.text(_found_text(_COLUMNS, rows, limit, searched.total, queue, unevaluated))
+        output.text(_found_text(_COLUMNS, rows, limit, counter.total, queue, unevaluated))
     return UNDETERMINED if unevaluated.unread else OK
 
 
@@ -287,26 +287,34 @@ def _find_everywhere(
 
     unevaluated = finding.Unevaluated()
     with (
-        place.opened(output, target, "queues find", reads_only=True) as (link, server, _commands),
+        place.open_connection(output, target, "queues find", reads_only=True) as (
+            link,
+            server,
+            _commands,
+        ),
         Masters(link) as masters,
     ):
         with search_progress(output, "looking for queues") as on_progress:
             snapshots, coverage = discovery.find(masters, progress=on_progress)
         names = [snapshot.queue for snapshot in snapshots]
-        with _searching(output) as searched:
+        with _searching(output) as counter:
             matches = finding.find_everywhere(
-                masters, names, search, limit, searched=searched.update, unevaluated=unevaluated
+                masters, names, search, limit, searched=counter.update, unevaluated=unevaluated
             )
     if output.json:
         jobs = [undo_file.values(queue, match.state, match.job) for queue, match in matches]
-        values = {"target": server, "searched": searched.total, "jobs": jobs}
-        output.value(values | _unevaluated_values(unevaluated) | {"coverage": coverage.values()})
+        values = {"target": server, "searched": counter.total, "jobs": jobs}
+        output.print_json(
+            values | _unevaluated_values(unevaluated) | {"coverage": coverage.to_dict()}
+        )
     else:
-        rows = [(queue.short, *_row(match)) for queue, match in matches]
-        where = names[0].short if len(names) == 1 else counted(len(names), "queue")
-        found = _found_text(("queue", *_COLUMNS), rows, limit, searched.total, where, unevaluated)
-        missed = gap_list("Some queues may have been missed:", coverage.gaps)
-        output.text(screen.sections(found, missed))
+        rows = [(queue.short_name, *_row(match)) for queue, match in matches]
+        where = names[0].short_name if len(names) == 1 else counted(len(names), "queue")
+        matches_text = _found_text(
+            ("queue", *_COLUMNS), rows, limit, counter.total, where, unevaluated
+        )
+        gaps_text = gap_list("Some queues may have been missed:", coverage.gaps)
+        output.text(screen.sections(matches_text, gaps_text))
     return UNDETERMINED if unevaluated.unread else reading_status(coverage)
 
 
@@ -322,11 +330,13 @@ def _found_text(
     unevaluated: "Unevaluated",
 ) -> str:
     matches = counted(len(rows), "match", "matches") if rows else "No matches"
-    more = "There may be more matches. Increase --limit to see them." if len(rows) == limit else ""
+    limit_hint = (
+        "There may be more matches. Increase --limit to see them." if len(rows) == limit else ""
+    )
     return screen.sections(
         screen.headline(f"{matches} in {where} ({counted(total, 'job')} searched)"),
         screen.table(headers, rows, right={"id"}),  # never wrapped, so that an ID can be copied
-        screen.paragraph(more),
+        screen.paragraph(limit_hint),
         unevaluated_text(unevaluated),
     )
 
@@ -344,11 +354,11 @@ def _row(match: "Found") -> tuple[str, ...]:
     from sturdis.model.bullmq.signature import headline
 
     get = match.job.fields.get
-    about = get(b"failedReason") or get(b"data", b"")
-    shown = shortened(escaped(headline(about.decode(errors="replace"))), 45)
+    detail = get(b"failedReason") or get(b"data", b"")
+    preview = shortened(escaped(headline(detail.decode(errors="replace"))), 45)
     name = shortened(escaped(get(b"name", b"").decode(errors="replace")), 12)
     job = escaped(match.job.id.decode(errors="replace"))  # not shortened, so that it can be copied
-    return match.state, job, name, shown
+    return match.state, job, name, preview
 
 
 @dataclass
@@ -400,7 +410,7 @@ def retry(
     Retries all failed jobs in the queue, unless you pass job IDs or filters. Shows what will be
     retried and asks for confirmation first.
     """
-    search = what.search((), ids)
+    search = what.to_search((), ids)
     return _change(
         output, "retry", queue, search, target, place, how, release, resets=reset_attempts
     )
@@ -430,7 +440,7 @@ def promote(
     Promotes all delayed jobs in the queue, unless you pass job IDs or filters. A scheduler's next
     job is skipped, and still runs at its scheduled time.
     """
-    return _change(output, "promote", queue, what.search((), ids), target, place, how, release)
+    return _change(output, "promote", queue, what.to_search((), ids), target, place, how, release)
 
 
 @click.command("remove", cls=TargetCommand)
@@ -456,12 +466,12 @@ def remove(
     apply only to failed jobs, unless you pass --state or job IDs. Child jobs whose parent is
     waiting for them are skipped, and so is a scheduler's next job.
     """
-    return _change(output, "remove", queue, what.search((), ids), target, place, how)
+    return _change(output, "remove", queue, what.to_search((), ids), target, place, how)
 
 
 def _change(
     output: Output, action: "Action", name: str, search: "Search", target: str | None,
-    place: Place, how: ChangeOptions, release: int | None = None, *, resets: bool = False,
+    place: Place, options: ChangeOptions, version: int | None = None, *, resets: bool = False,
 ) -> int:  # fmt: skip
     """Show the plan for an action, confirm and execute it, and return the exit code."""
     from msgspec.structs import replace
@@ -470,55 +480,70 @@ def _change(
     from sturdis.queues import change_rules
 
     queue, search = named(name), replace(search, states=change_rules.states_for(action, search))
-    with place.opened(output, target, f"queues {action}", name) as (link, server, commands):
-        with _searching(output) as searched:
+    with place.open_connection(output, target, f"queues {action}", name) as (
+        link,
+        server,
+        commands,
+    ):
+        with _searching(output) as counter:
             plan = change_rules.plan(
                 link, queue, action, search,
-                release=release, searched=searched.update, resets_attempts=resets,
+                release=version, searched=counter.update, resets_attempts=resets,
             )  # fmt: skip
-        if how.dry_run or not plan.selected.count:
+        if options.dry_run or not plan.selected.count:
             _show_plan(output, server, plan)
             return CHECK_FAILED if plan.selected.count < len(search.ids) else OK
         change_rules.require_release(link, plan)
-        is_exported = change_rules.is_exported(action, is_requested=how.export is not None)
-        file = how.file(action) if is_exported else None
+        is_exported = change_rules.is_exported(action, is_requested=options.export is not None)
+        file = options.get_export_path(action) if is_exported else None
         output.text(plan_text(plan, file) + "\n", err=True)
-        ask(how, "no jobs were changed")
-        done = queue_names(queue) | {"jobs": 0, "export": file and str(file.absolute())}
-        undoing, stayed = undo(commands, file) if action == "remove" else "", {**plan.stayed}
-        doing = f"{_DOING[action]} jobs (Ctrl-C stops safely)"
+        ask(options, "no jobs were changed")
+        summary = queue_names(queue) | {"jobs": 0, "export": file and str(file.absolute())}
+        undo_hint, skip_reasons = (
+            undo(commands, file) if action == "remove" else "",
+            {**plan.stayed},
+        )
+        label = f"{_DOING[action]} jobs (Ctrl-C stops safely)"
         with (
-            reporting_interrupt(output, action, done, undoing),
-            progress.task(output, doing) as bar,
+            reporting_interrupt(output, action, summary, undo_hint),
+            progress.task(output, label) as bar,
         ):
 
             def show(total: int) -> None:
-                done["jobs"] = total
-                bar(doing, total, plan.selected.count, "jobs")
+                summary["jobs"] = total
+                bar(label, total, plan.selected.count, "jobs")
 
             total = change_rules.execute(
-                link, plan, file, server=server, changed=show, warn=output.warning, stayed=stayed
+                link,
+                plan,
+                file,
+                server=server,
+                changed=show,
+                warn=output.warning,
+                stayed=skip_reasons,
             )
     if output.json:
-        output.value({"target": server, **done, **_left_out(plan, stayed)})
+        output.print_json({"target": server, **summary, **_left_out(plan, skip_reasons)})
     else:
-        output.text(screen.sections(result_text(plan, total, stayed), undoing if total else ""))
+        output.text(
+            screen.sections(result_text(plan, total, skip_reasons), undo_hint if total else "")
+        )
     return CHECK_FAILED if total < len(search.ids) else OK
 
 
 _DOING = {"retry": "Retrying", "promote": "Promoting", "remove": "Removing"}
 
 
-def _left_out(plan: "Plan", stayed: Mapping[bytes, str]) -> dict[str, object]:
-    reasons = {"skipped": _reason_values(plan.skipped), "stayed": _reason_values(stayed)}
+def _left_out(plan: "Plan", skip_reasons: Mapping[bytes, str]) -> dict[str, object]:
+    reasons = {"skipped": _reason_values(plan.skipped), "stayed": _reason_values(skip_reasons)}
     return _unevaluated_values(plan.unevaluated) | reasons
 
 
 def _show_plan(output: Output, server: str, plan: "Plan") -> None:
-    states = {state: len(places) for state, places in plan.selected.places.items()}
+    states = {state: len(positions) for state, positions in plan.selected.places.items()}
     values = {"target": server, **queue_names(plan.queue), "jobs": states}
     values |= {"searched_states": plan.states, **_left_out(plan, plan.stayed)}
-    output.answer(
+    output.print_result(
         values,
         screen.sections(plan_text(plan, None), screen.DRY_RUN if plan.selected.count else ""),
     )

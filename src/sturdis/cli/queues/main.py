@@ -86,11 +86,11 @@ def list_queues(
     from sturdis.queues import run
 
     seconds = math.inf if shows_all else run.SEARCH_SECONDS
-    with place.reached(output, target, "queues", reads_only=True) as server:
+    with place.connect(output, target, "queues", reads_only=True) as server:
         if watch:
-            retrying = functools.partial(_retrying, output)
+            on_interrupted = functools.partial(_retrying, output)
             tables = run.watch_server(
-                server, every=WATCH_SECONDS, search_seconds=seconds, interrupted=retrying
+                server, every=WATCH_SECONDS, search_seconds=seconds, interrupted=on_interrupted
             )
             with contextlib.suppress(KeyboardInterrupt):
                 _follow(output, server, tables)
@@ -100,11 +100,11 @@ def list_queues(
                 server, every=LOOK_SECONDS, search_seconds=seconds, progress=progress
             )
             (overview,) = islice(tables, 1)
-    name, most = server.name, None if shows_all or not is_terminal(sys.stdout) else SHOWN
+    name, max_rows = server.name, None if shows_all or not is_terminal(sys.stdout) else SHOWN
     if output.json:
-        output.value(_values(name, overview))
+        output.print_json(_values(name, overview))
     else:
-        output.text(queue_overview.text(name, overview, most, server.commands))
+        output.text(queue_overview.text(name, overview, max_rows, server.commands))
     return reading_status(overview.coverage)
 
 
@@ -131,7 +131,7 @@ def show(
     from sturdis.model.bullmq import queues
     from sturdis.queues import detail, lookup
 
-    with place.opened(output, target, "queues show", queue, reads_only=True) as (
+    with place.open_connection(output, target, "queues show", queue, reads_only=True) as (
         link,
         _name,
         commands,
@@ -139,14 +139,14 @@ def show(
         if job is not None:
             job_info = lookup.look(link, queues.named(queue), os.fsencode(job))
             if output.json:
-                output.value(queue_job.values(job_info))
+                output.print_json(queue_job.values(job_info))
             else:
                 output.text(queue_job.text(job_info))
             return
         queue_info = detail.look(link, queues.named(queue))
         facts = queue_detail.vitals(link, queue_info)
     if output.json:
-        output.value(queue_detail.values(queue_info, commands) | {"facts": facts})
+        output.print_json(queue_detail.values(queue_info, commands) | {"facts": facts})
     else:
         output.text(queue_detail.text(queue_info, commands, facts))
 
@@ -159,15 +159,15 @@ def _follow(output: Output, server: "Reached", tables: "Iterator[Table]") -> Non
         name = overview.server if server.kind == "sentinel" else server.name
         render = functools.partial(queue_overview.text, name, overview, commands=server.commands)
         if output.json:
-            output.value(_values(name, overview))
+            output.print_json(_values(name, overview))
         elif not is_terminal(sys.stdout):
             output.text(render(None))
         else:
-            room = shutil.get_terminal_size().lines - 1
-            max_rows = max(1, room - AROUND)
-            while len(lines := render(max_rows).split("\n")) > room and max_rows > 1:
-                max_rows = max(1, min(max_rows, len(overview.rows)) - (len(lines) - room))
-            frame = b"\x1b[K\n".join(encode(line, sys.stdout) for line in lines[:room])
+            max_lines = shutil.get_terminal_size().lines - 1
+            max_rows = max(1, max_lines - AROUND)
+            while len(lines := render(max_rows).split("\n")) > max_lines and max_rows > 1:
+                max_rows = max(1, min(max_rows, len(overview.rows)) - (len(lines) - max_lines))
+            frame = b"\x1b[K\n".join(encode(line, sys.stdout) for line in lines[:max_lines])
             output.text(b"\x1b[H" + frame + b"\x1b[K\x1b[J")
 
 
@@ -183,7 +183,7 @@ def _values(target: str, overview: "Table") -> dict[str, object]:
         "unreadable": overview.unreadable,
         "keys": overview.total,
         "searched": overview.searched,
-        "coverage": overview.coverage.values(),
+        "coverage": overview.coverage.to_dict(),
     }
 
 

@@ -51,7 +51,11 @@ def memory(output: Output, target: str | None, place: Place, *, reads_all: bool 
     from sturdis.queues.check import run as check
 
     budget = check.Budget() if reads_all else check.Budget(SECONDS)
-    with place.opened(output, target, "queues memory", reads_only=True) as (link, name, commands):
+    with place.open_connection(output, target, "queues memory", reads_only=True) as (
+        link,
+        name,
+        commands,
+    ):
         with step_progress(output, "Measuring memory") as progress:
             report = check.check(link, budget, measure=True, progress=progress)
         if not check.can_measure(link):
@@ -60,23 +64,29 @@ def memory(output: Output, target: str | None, place: Place, *, reads_all: bool 
                 "the keys"
             )
         with Masters(link) as masters:
-            use = measuring.total_use(masters)
+            usage = measuring.total_use(masters)
     coverage, shares = report.coverage, report.shares
     if output.json:
-        totals = {"used": use.used, "maxmemory": use.limit, "attributed": _total(shares)}
-        scanned = {"keys": report.keys, "keys_measured": report.keys_checked}
-        values = {"shares": [_values(share) for share in shares], "coverage": coverage.values()}
-        output.value({"target": name, **totals, **scanned, **values})
+        totals = {"used": usage.used, "maxmemory": usage.limit, "attributed": _total(shares)}
+        scan_fields = {"keys": report.keys, "keys_measured": report.keys_checked}
+        values = {"shares": [_values(share) for share in shares], "coverage": coverage.to_dict()}
+        output.print_json({"target": name, **totals, **scan_fields, **values})
         return reading_status(coverage)
     rows = [(_size(share), f"{share.count:,}", share.what) for share in shares[:SHOWN]]
-    if more := shares[SHOWN:]:
-        rest = counted(len(more), "smaller category", "smaller categories")
-        rows.append((human_bytes(_total(more)), f"{sum(share.count for share in more):,}", rest))
+    if hidden_shares := shares[SHOWN:]:
+        rest = counted(len(hidden_shares), "smaller category", "smaller categories")
+        rows.append(
+            (
+                human_bytes(_total(hidden_shares)),
+                f"{sum(share.count for share in hidden_shares):,}",
+                rest,
+            )
+        )
     if coverage.nodes > 1:
         name += f" (total of {counted(coverage.nodes_searched, 'master')})"
     output.text(
         screen.sections(
-            screen.headline(f"{name} is using {use}"),
+            screen.headline(f"{name} is using {usage}"),
             screen.table(("size", "count", "content"), rows, right={"size", "count"}),
             screen.paragraph(f"Keys account for {human_bytes(_total(shares))} of the used memory."),
             *_notes(report, commands),

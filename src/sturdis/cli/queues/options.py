@@ -53,14 +53,14 @@ class Place:
         """The config selected by the options, if any. Cached because it may come from stdin."""
         return named_spec(self.spec_file, self.environment)
 
-    def anywhere(
+    def resolve_target(
         self, output: Output, target: str | None, *verb: str
     ) -> "TargetRequest | ClusterRequest":
-        """Resolve the target server, raising the same errors as `ReachOptions.anywhere`."""
-        typed = typed_spec(self.spec_file, self.environment)
-        return self.reach.anywhere(output, target, self.where, *verb, typed=typed)
+        """Resolve the target server, raising the same errors as `ReachOptions.build_request`."""
+        commands = typed_spec(self.spec_file, self.environment)
+        return self.reach.build_request(output, target, self.where, *verb, typed=commands)
 
-    def request(
+    def resolve_target_and_spec(
         self, output: Output, target: str | None, *verb: str
     ) -> "tuple[TargetRequest | ClusterRequest, Spec | None]":
         """Return the target server and the config, if one was specified.
@@ -68,13 +68,13 @@ class Place:
         Raises:
             SturdisError: The options do not go together, or the spec cannot be read.
         """
-        return self.anywhere(output, target, *verb), self.spec
+        return self.resolve_target(output, target, *verb), self.spec
 
     @contextmanager
-    def reached(
+    def connect(
         self, output: Output, target: str | None, *verb: str, reads_only: bool = False
     ) -> "Iterator[Reached]":
-        """Connect to the server and yield it. Takes the same arguments as `opened`.
+        """Connect to the server and yield it. Takes the same arguments as `open_connection`.
 
         Unless `reads_only`, it must be a master, and its name is printed first.
 
@@ -83,7 +83,7 @@ class Place:
         """
         from sturdis.access.reach.server import reach
 
-        request, spec = self.request(output, target, *verb)
+        request, spec = self.resolve_target_and_spec(output, target, *verb)
         with reach(request, spec, reads_only=reads_only) as server:
             if not reads_only:
                 server.require_master(verb[0])
@@ -96,7 +96,7 @@ class Place:
             yield server
 
     @contextmanager
-    def opened(
+    def open_connection(
         self, output: Output, target: str | None, *verb: str, reads_only: bool = False
     ) -> "Iterator[tuple[Link, str, Commands]]":
         """Yield a connection, the server's name, and a builder for suggested commands.
@@ -108,16 +108,16 @@ class Place:
             reads_only: Whether the task changes nothing.
 
         Raises:
-            SturdisError: As for `reached`; or the user may not run a command.
+            SturdisError: As for `connect`; or the user may not run a command.
         """
         from sturdis.access.bullmq import scripts
 
         with (
-            self.reached(output, target, *verb, reads_only=reads_only) as server,
-            server.link() as link,
-            scripts.allowed(link, f"cannot read the queues on {server.name}"),
+            self.connect(output, target, *verb, reads_only=reads_only) as server,
+            server.link() as conn,
+            scripts.allowed(conn, f"cannot read the queues on {server.name}"),
         ):
-            yield link, server.name, server.commands
+            yield conn, server.name, server.commands
 
 
 def place_options(command: Command) -> Command:
@@ -130,7 +130,7 @@ def as_place(command: Command) -> Command:
     """Bundle server options that a command declares itself into its `place` argument."""
 
     @functools.wraps(command)
-    def gathered(
+    def wrapper(
         *arguments: Any,
         spec_file: Path | None,
         environment: str | None,
@@ -138,10 +138,10 @@ def as_place(command: Command) -> Command:
         reach: ReachOptions,
         **options: Any,
     ) -> Any:
-        place = Place(spec_file, environment, where, reach)
-        return command(*arguments, place=place, **options)
+        server_opts = Place(spec_file, environment, where, reach)
+        return command(*arguments, place=server_opts, **options)
 
-    return gathered
+    return wrapper
 
 
 queue_argument = click.argument("queue", metavar="QUEUE")

@@ -47,10 +47,10 @@ def text(server: str, overview: Table, most: int | None, commands: Commands = PL
         server += f" (a Redis Cluster with {overview.coverage.nodes} masters)"
     notes = screen.lines(*_notes(overview, len(overview.rows[most:]) if most else 0, commands))
     if not overview.rows:
-        found = f"No BullMQ queues found on {server}"
+        headline = f"No BullMQ queues found on {server}"
         if not overview.coverage.is_complete:
-            found += ", but the search was incomplete"
-        return screen.sections(screen.headline(found), notes)
+            headline += ", but the search was incomplete"
+        return screen.sections(screen.headline(headline), notes)
     return screen.sections(
         _headline(server, overview.rows),
         _table(overview.rows, most),
@@ -76,12 +76,12 @@ def _totals(rows: Sequence[Row]) -> str:
     return screen.paragraph(f"Total: {', '.join(totals)}")
 
 
-def _problems(rows: Sequence[Row], most: int | None) -> Iterator[str]:
+def _problems(rows: Sequence[Row], max_rows: int | None) -> Iterator[str]:
     """Yield a description of each highlighted problem, since piped output has no color."""
-    pauses = [row for row in rows[:most] if row.pause]
+    pauses = [row for row in rows[:max_rows] if row.pause]
     unexplained = [row for row in rows if row not in pauses]
     for state, (_column, _color, meaning) in _PROBLEMS.items():
-        if names := [printable(row.queue.short) for row in unexplained if row.state == state]:
+        if names := [printable(row.queue.short_name) for row in unexplained if row.state == state]:
             yield screen.paragraph(f"{meaning}: {listed(names, NAMES_LISTED)}")
     yield from (screen.paragraph(f"{row.queue} was paused {row.pause}") for row in pauses)
 
@@ -90,11 +90,13 @@ def _notes(overview: Table, hidden: int, commands: Commands) -> Iterator[str]:
     """Yield notes about queues that are missing from the table."""
     search_all = commands.sturdis("queues", "--all")
     if hidden:
-        more = counted(hidden, "more queue is", "more queues are")
-        yield screen.suggestion(f"{more} not shown. To list all queues, run:", search_all)
+        queue_count = counted(hidden, "more queue is", "more queues are")
+        yield screen.suggestion(f"{queue_count} not shown. To list all queues, run:", search_all)
     if overview.unreadable:
-        more = counted(overview.unreadable, "more queue")
-        yield screen.paragraph(f"There may be {more} whose keys this user is not allowed to read.")
+        queue_count = counted(overview.unreadable, "more queue")
+        yield screen.paragraph(
+            f"There may be {queue_count} whose keys this user is not allowed to read."
+        )
     if overview.searched < overview.total and not overview.coverage.failures:
         yield screen.suggestion(
             f"Only {overview.searched:,} of {overview.total:,} keys were searched, so there may "
@@ -106,33 +108,37 @@ def _notes(overview: Table, hidden: int, commands: Commands) -> Iterator[str]:
             yield screen.paragraph(f"{capitalized(gap)}.")
 
 
-def _table(rows: Sequence[Row], most: int | None) -> str:
-    shown = rows[:most]
-    names = [row.queue.short for row in rows]
-    columns = [*COLUMNS] if any(row.parents for row in shown) else [*COLUMNS[:-1]]
-    cells = [_cells(row) for row in shown]
+def _table(rows: Sequence[Row], max_rows: int | None) -> str:
+    visible_rows = rows[:max_rows]
+    names = [row.queue.short_name for row in rows]
+    columns = [*COLUMNS] if any(row.parents for row in visible_rows) else [*COLUMNS[:-1]]
+    cells = [_cells(row) for row in visible_rows]
     gap, width = screen.GAP, None
     if is_terminal(sys.stdout):
         width = shutil.get_terminal_size().columns
 
-        def name_room() -> int:
+        def get_name_width() -> int:
             return width - sum(
                 gap + max(len(column), *(len(unpainted(row[column])) for row in cells))
                 for column in columns
             )
 
-        if name_room() < NAME_ROOM and all(row.running < table.SLOW_SECONDS for row in shown):
+        if get_name_width() < NAME_ROOM and all(
+            row.running < table.SLOW_SECONDS for row in visible_rows
+        ):
             columns.remove("running")
-        if name_room() < NAME_ROOM:
+        if get_name_width() < NAME_ROOM:
             gap = 1
-        names = table.abbreviated(names, max(SHORTEST_NAME, name_room()))
+        names = table.abbreviated(names, max(SHORTEST_NAME, get_name_width()))
     # `screen.table` has a fixed column gap, so render directly. The names are already escaped.
     titles = [paint(title.upper(), "bold") for title in ("queue", *columns)]
     # In piped output, a very long name is not truncated and only shifts its own row.
-    overhangs = [name if width is None and len(name) >= ALIGNED else "" for name in names[:most]]
+    overhangs = [
+        name if width is None and len(name) >= ALIGNED else "" for name in names[:max_rows]
+    ]
     body = [
         [name.removeprefix(overhang), *(row[column] for column in columns)]
-        for name, overhang, row in zip(names[:most], overhangs, cells, strict=True)
+        for name, overhang, row in zip(names[:max_rows], overhangs, cells, strict=True)
     ]
     head, *lines = tables.render([titles, *body], [False, *[True] * len(columns)], width, gap)
     if any(overhangs):

@@ -39,21 +39,21 @@ def pause(
     from sturdis.model.bullmq.queues import named
     from sturdis.queues import change_rules
 
-    parsed = named(queue)
-    with place.opened(output, target, "queues pause", queue) as (link, server, commands):
-        log_entry: dict[str, object] = {"queue": parsed.base, "changed": False, "why": why}
+    parsed_queue = named(queue)
+    with place.open_connection(output, target, "queues pause", queue) as (link, server, commands):
+        log_entry: dict[str, object] = {"queue": parsed_queue.base, "changed": False, "why": why}
         with logged(output, "pause", server, log_entry):
-            log_entry["changed"] = change_rules.pause(link, parsed, why, release)
+            log_entry["changed"] = change_rules.pause(link, parsed_queue, why, release)
     if output.json:
-        output.value({"target": server, **queue_names(parsed), **log_entry})
+        output.print_json({"target": server, **queue_names(parsed_queue), **log_entry})
     elif log_entry["changed"]:
         # Suggest our own resume: BullMQ 5 loses jobs when it resumes a queue to which BullMQ 6 has
         # added some.
-        name = parsed.base if queue.startswith("-") else queue
+        name = parsed_queue.base if queue.startswith("-") else queue
         resume = screen.suggestion("To resume it, run:", commands.sturdis("queues resume", name))
-        output.text(screen.sections(screen.headline(f"Paused {parsed}", "green"), resume))
+        output.text(screen.sections(screen.headline(f"Paused {parsed_queue}", "green"), resume))
     else:
-        output.text(screen.headline(f"{parsed} is already paused"))
+        output.text(screen.headline(f"{parsed_queue} is already paused"))
 
 
 @click.command("resume", cls=TargetCommand)
@@ -76,13 +76,17 @@ def resume(
         raise click.UsageError("Pass either a QUEUE or --restored.")
     if queue is None:
         return _resume_restored(output, target, place)
-    parsed = named(queue)
-    with place.opened(output, target, "queues resume", queue) as (link, server, _commands):
-        log_entry: dict[str, object] = {"queue": parsed.base, "changed": False}
+    parsed_queue = named(queue)
+    with place.open_connection(output, target, "queues resume", queue) as (link, server, _commands):
+        log_entry: dict[str, object] = {"queue": parsed_queue.base, "changed": False}
         with logged(output, "resume", server, log_entry):
-            log_entry["changed"] = change_rules.resume(link, parsed)
-    text = _resumed(parsed) if log_entry["changed"] else screen.headline(f"{parsed} is not paused")
-    output.answer({"target": server, **queue_names(parsed), **log_entry}, text)
+            log_entry["changed"] = change_rules.resume(link, parsed_queue)
+    text = (
+        _resumed(parsed_queue)
+        if log_entry["changed"]
+        else screen.headline(f"{parsed_queue} is not paused")
+    )
+    output.print_result({"target": server, **queue_names(parsed_queue), **log_entry}, text)
     return OK
 
 
@@ -98,7 +102,11 @@ def _resume_restored(output: Output, target: str | None, place: Place) -> int:
 
     resumed = []
     with (
-        place.opened(output, target, "queues resume", "--restored") as (link, server, _commands),
+        place.open_connection(output, target, "queues resume", "--restored") as (
+            link,
+            server,
+            _commands,
+        ),
         Masters(link) as masters,
     ):
         snapshots, coverage = discovery.find(masters)
@@ -106,7 +114,7 @@ def _resume_restored(output: Output, target: str | None, place: Place) -> int:
             snapshot.queue for snapshot in snapshots if pausing.is_paused_by_restore(snapshot)
         ):
             log_entry: dict[str, object] = {"queue": queue.base, "changed": False}
-            master = masters.link_of(queue)
+            master = masters.get_connection(queue)
             with logged(output, "resume", server, log_entry), keyspace.selected(master, queue.db):
                 log_entry["changed"] = change_rules.resume(master, queue)
             resumed.append(queue)
@@ -114,6 +122,6 @@ def _resume_restored(output: Output, target: str | None, place: Place) -> int:
         output.warning(f"more queues may be paused: {gap}")
     names = [queue_names(queue) | {"db": queue.db or 0} for queue in resumed]
     values = {"target": server, "queues": names, "gaps": [*coverage.gaps]}
-    nothing = screen.headline("Found no queues that were paused by a restore")
-    output.answer(values, screen.lines(*map(_resumed, resumed)) or nothing)
+    empty_message = screen.headline("Found no queues that were paused by a restore")
+    output.print_result(values, screen.lines(*map(_resumed, resumed)) or empty_message)
     return CHECK_FAILED if coverage.gaps else OK

@@ -98,33 +98,39 @@ def repair(
     from sturdis.queues.repair import effects as repair_effects
     from sturdis.queues.repair import plan as repair_plan
 
-    chosen = repair_plan.Choices(**{name: value for name, value in choices.items() if value})
-    _require_names(chosen, queues)
+    repair_choices = repair_plan.Choices(
+        **{name: value for name, value in choices.items() if value}
+    )
+    _require_names(repair_choices, queues)
     names = [*map(named, queues)]
     with (
-        place.opened(output, target, "queues repair", *queues) as (link, server, commands),
+        place.open_connection(output, target, "queues repair", *queues) as (link, server, commands),
         step_progress(output) as progress,
         check.checking(
             link, names=names, measure=check.can_measure(link), progress=progress
-        ) as checked,
+        ) as check_result,
     ):
         progress("")
-        plan = repair_plan.plan(checked.report.problems, chosen, checked.report.partial)
+        plan = repair_plan.plan(
+            check_result.report.problems, repair_choices, check_result.report.partial
+        )
         outcomes = file = None
         if plan.steps and not how.dry_run:
-            file = how.file("repair")
+            file = how.get_export_path("repair")
             output.text(_plan_text(server, plan, file) + "\n", err=True)
             ask(how, "nothing was changed")
-            outcomes = _apply(output, checked, plan, file, release=release, at=(server, commands))
-            plan = plan._replace(stuck=tuple(repair_effects.stuck_parents(checked, outcomes)))
-    _show(output, checked.report, plan, outcomes, file, at=(server, commands))
+            outcomes = _apply(
+                output, check_result, plan, file, release=release, server_info=(server, commands)
+            )
+            plan = plan._replace(stuck=tuple(repair_effects.stuck_parents(check_result, outcomes)))
+    _show(output, check_result.report, plan, outcomes, file, server_info=(server, commands))
     if plan.left or plan.stuck or any(outcome.skipped for outcome in outcomes or ()):
         return errors.CHECK_FAILED
-    return errors.OK if checked.report.is_complete else errors.UNDETERMINED
+    return errors.OK if check_result.report.is_complete else errors.UNDETERMINED
 
 
-def _require_names(chosen: "Choices", queues: "Sequence[str]") -> None:
-    if chosen.abandoned and not queues:
+def _require_names(repair_choices: "Choices", queues: "Sequence[str]") -> None:
+    if repair_choices.abandoned and not queues:
         raise errors.UsageError(
             "usage",
             "--abandoned requires a queue name",
@@ -132,7 +138,7 @@ def _require_names(chosen: "Choices", queues: "Sequence[str]") -> None:
             do=f"pass the queues to delete. Run `{sturdis()} queues check` to see which queues "
             "look abandoned",
         )
-    if chosen.unproven_keys and not queues:
+    if repair_choices.unproven_keys and not queues:
         raise errors.UsageError(
             "usage",
             "--unproven-keys requires a queue name",
@@ -140,7 +146,7 @@ def _require_names(chosen: "Choices", queues: "Sequence[str]") -> None:
             do=f"pass only queues whose prefix no other program writes to. Run `{sturdis()} "
             "queues check` to list the keys",
         )
-    if chosen.conflicts and not queues:
+    if repair_choices.conflicts and not queues:
         raise errors.UsageError(
             "usage",
             "--conflicts requires a queue name",
@@ -152,22 +158,22 @@ def _require_names(chosen: "Choices", queues: "Sequence[str]") -> None:
 
 def _apply(
     output: Output,
-    checked: "Checked",
+    check_result: "Checked",
     plan: "Plan",
     file: "Path | None",
     *,
     release: int | None,
-    at: "tuple[str, Commands]",
+    server_info: "tuple[str, Commands]",
 ) -> "list[Outcome]":
     from sturdis.queues.repair.run import repair as run
     from sturdis.queues.undo_file import Export
 
-    server, commands = at
+    server, commands = server_info
     log_entry: dict[str, object] = {"jobs": 0, "export": file and str(file.absolute())}
     total = sum(step.problem.count for step in plan.steps)
     with (
         logged(output, "repair", server, log_entry, _undo(commands, file) if file else ""),
-        Export(file, server=server, db=checked.masters.entry.db, reason="repair") as export,
+        Export(file, server=server, db=check_result.masters.entry.db, reason="repair") as export,
         live_progress.task(output, _REPAIRING) as show,
     ):
 
@@ -175,7 +181,7 @@ def _apply(
             log_entry["jobs"] = fixed
             show(_REPAIRING, fixed, total, "fixes")
 
-        return run(checked, plan, export, release=release, done=record_progress)
+        return run(check_result, plan, export, release=release, done=record_progress)
 
 
 def _undo(commands: "Commands", file: "Path") -> str:
@@ -188,13 +194,13 @@ def _plan_text(server: str, plan: "Plan", file: "Path | None") -> str:
         reason = " automatically" if plan.left else ""
         return screen.headline(f"Nothing to repair{reason} on {server}")
     rows = ((queue_check.headline(step.problem), step.description) for step in plan.steps[:SHOWN])
-    more = len(plan.steps[SHOWN:])
-    hidden = f"{counted(more, 'more repair is', 'more repairs are')} not shown."
+    hidden_count = len(plan.steps[SHOWN:])
+    hidden = f"{counted(hidden_count, 'more repair is', 'more repairs are')} not shown."
     return screen.sections(
         screen.headline(f"{counted(len(plan.steps), 'repair')} planned on {server}"),
         screen.table(("problem", "action"), rows),
         screen.lines(
-            screen.paragraph(f"{hidden} Use --dry-run --json to list all.") if more else "",
+            screen.paragraph(f"{hidden} Use --dry-run --json to list all.") if hidden_count else "",
             screen.paragraph(f"Every change will be saved to {file} first.") if file else "",
         ),
     )
@@ -207,15 +213,15 @@ def _show(
     outcomes: "Sequence[Outcome] | None",
     file: "Path | None",
     *,
-    at: "tuple[str, Commands]",
+    server_info: "tuple[str, Commands]",
 ) -> None:
     """Print the repair outcomes (or the plan if there are none) and remaining problems."""
-    server, commands = at
+    server, commands = server_info
     files = [file, *(outcome.export for outcome in outcomes or ())]
     exports = [path for path in files if path and path.exists()]
     if output.json:
         fixed = [outcome.fixed for outcome in outcomes] if outcomes else [0] * len(plan.steps)
-        output.value({
+        output.print_json({
             "target": server,
             "dry_run": outcomes is None and bool(plan.steps),
             "fixed": sum(fixed),

@@ -75,24 +75,28 @@ def restore(
     from sturdis.access.bullmq.restore_file import read
     from sturdis.cli.restore import jobs as restore_jobs
 
-    again, release, source_db = options["again"], options["release"] or 0, options["source_db"]
+    allow_rerun, version, source_db = (
+        options["again"],
+        options["release"] or 0,
+        options["source_db"],
+    )
     with spinner(f"reading {file}"):
-        saved = read(file)
-    with place.reached(output, target, "queues restore", str(file)) as server:
-        repeat = server.commands.sturdis("queues restore", str(file), *_typed(options))
+        export = read(file)
+    with place.connect(output, target, "queues restore", str(file)) as server:
+        rerun_command = server.commands.sturdis("queues restore", str(file), *_typed(options))
         if not skip_damaged:
-            _require_whole(file, saved, repeat)
-        with server.link() as link:
-            moves = [*_databases(saved, destinations(link, saved, source_db), link.db)]
+            _require_whole(file, export, rerun_command)
+        with server.link() as conn:
+            db_notes = [*_databases(export, destinations(conn, export, source_db), conn.db)]
         origin = restore_jobs.Origin(
-            [*_heading(saved)],
-            {"gaps": saved.gaps},
-            [*moves, *_notes(saved, again=again)],
-            again=again,
-            saved=saved,
-            repeat=repeat + " --skip-damaged" * skip_damaged,
+            [*_heading(export)],
+            {"gaps": export.gaps},
+            [*db_notes, *_notes(export, allow_rerun=allow_rerun)],
+            again=allow_rerun,
+            saved=export,
+            repeat=rerun_command + " --skip-damaged" * skip_damaged,
         )
-        choices = restore_jobs.Choices(dry_run, yes, new_ids, release, source_db)
+        choices = restore_jobs.Choices(dry_run, yes, new_ids, version, source_db)
         return restore_jobs.run(output, server, file, origin, choices)
 
 
@@ -104,56 +108,62 @@ def _typed(options: "Mapping[str, Any]") -> "Iterator[str]":
         yield from ("--release", str(options["release"]))
 
 
-def _require_whole(file: Path, saved: "Saved", repeat: str) -> None:
+def _require_whole(file: Path, export: "Saved", rerun_command: str) -> None:
     from sturdis.cli.restore.jobs import SHOWN, numbered_lines
 
-    readable = f"The file contains {counted(saved.jobs.total(), 'readable job')}."
-    do = f"to restore the readable jobs, run:\n  {repeat} --skip-damaged"
-    if saved.damaged:
-        causes = [f"line {n}: {shortened(escaped(saved.causes[n]))}" for n in saved.damaged[:SHOWN]]
-        what = f"cannot read {numbered_lines(saved.damaged)} of {file}, so nothing was restored"
-        raise UsageError("usage", what, why="\n".join([*causes, readable]), do=do)
-    if saved.gaps:
+    readable = f"The file contains {counted(export.jobs.total(), 'readable job')}."
+    advice = f"to restore the readable jobs, run:\n  {rerun_command} --skip-damaged"
+    if export.damaged:
+        causes = [
+            f"line {n}: {shortened(escaped(export.causes[n]))}" for n in export.damaged[:SHOWN]
+        ]
+        what = f"cannot read {numbered_lines(export.damaged)} of {file}, so nothing was restored"
+        raise UsageError("usage", what, why="\n".join([*causes, readable]), do=advice)
+    if export.gaps:
         what = f"{file} is an incomplete export, so nothing was restored"
         raise UsageError(
-            "usage", what, why="\n".join([*map(printable, saved.gaps), readable]), do=do
+            "usage", what, why="\n".join([*map(printable, export.gaps), readable]), do=advice
         )
 
 
-def _heading(saved: "Saved") -> "Iterator[str]":
+def _heading(export: "Saved") -> "Iterator[str]":
     origin = [
-        *(f"by `queues {printable(reason)}`" for reason in sorted(saved.reasons) if reason),
-        *(f"from {printable(name)}" for name in sorted(saved.servers) if name),
-        *([f"at {printable(saved.started)}"] if saved.started else []),
+        *(f"by `queues {printable(reason)}`" for reason in sorted(export.reasons) if reason),
+        *(f"from {printable(name)}" for name in sorted(export.servers) if name),
+        *([f"at {printable(export.started)}"] if export.started else []),
     ]
     if origin:
         yield f"The file was written {' '.join(origin)}."
 
 
-def _databases(saved: "Saved", destinations: "Mapping[Queue, Queue]", db: int) -> "Iterator[str]":
-    moved = {queue.db or 0 for queue, target in destinations.items() if target.db is None} - {db}
-    if saved.databases and moved:
+def _databases(export: "Saved", destinations: "Mapping[Queue, Queue]", db: int) -> "Iterator[str]":
+    source_dbs = {queue.db or 0 for queue, target in destinations.items() if target.db is None} - {
+        db
+    }
+    if export.databases and source_dbs:
         yield (
-            f"The jobs were exported from database {moved.pop()}, and will be restored into "
+            f"The jobs were exported from database {source_dbs.pop()}, and will be restored into "
             f"database {db}."
         )
-    elif not saved.databases and any(target.db is None for target in destinations.values()):
+    elif not export.databases and any(target.db is None for target in destinations.values()):
         yield (
             f"The file does not record a database, so the jobs will be restored into database {db}."
         )
 
 
-def _notes(saved: "Saved", *, again: bool) -> "Iterator[str]":
+def _notes(export: "Saved", *, allow_rerun: bool) -> "Iterator[str]":
     from sturdis.access.bullmq.export_format import STAYS_IN_QUEUE, WHOLE
 
-    if WHOLE in saved.reasons:
+    if WHOLE in export.reasons:
         yield "Jobs that finished after the export and were then removed will run again."
-    if saved.reasons.intersection(STAYS_IN_QUEUE):
-        fate = "they may run twice" if again else "they are skipped to avoid running them twice"
-        yield f"Retried and promoted jobs were never removed from the server, so {fate}."
-    if saved.is_cut:
+    if export.reasons.intersection(STAYS_IN_QUEUE):
+        outcome = (
+            "they may run twice" if allow_rerun else "they are skipped to avoid running them twice"
+        )
+        yield f"Retried and promoted jobs were never removed from the server, so {outcome}."
+    if export.is_cut:
         yield (
             "The file is truncated: its last job is incomplete. It contains "
-            f"{counted(saved.jobs.total(), 'readable job')}."
+            f"{counted(export.jobs.total(), 'readable job')}."
         )
-    yield from (f"The export is incomplete: {printable(gap)}" for gap in saved.gaps)
+    yield from (f"The export is incomplete: {printable(gap)}" for gap in export.gaps)

@@ -92,7 +92,7 @@ def command(
     if where.context is None and db is None and (where.namespace or "").isdecimal():
         db = int(where.namespace or 0)  # -n of redis-cli
         place = replace(place, where=ClusterOptions(None, None))
-    request = place.anywhere(output, named_target(target, url, host, port), "cli")
+    request = place.resolve_target(output, named_target(target, url, host, port), "cli")
     return _send(output, request, spec, db, words) if words else _prompt(output, request, spec, db)
 
 
@@ -101,43 +101,43 @@ def _send(
     request: "TargetRequest | ClusterRequest",
     spec: "Spec | None",
     db: int | None,
-    words: "Sequence[str]",
+    args: "Sequence[str]",
 ) -> int:
     """Send a command, print its reply and return the exit code."""
     from sturdis.access.reach.command import receiver
 
     try:
         with (
-            receiver(words[0], request, spec) as server,
-            server.link(server.address.with_db(db), reply_seconds=None) as link,
+            receiver(args[0], request, spec) as server,
+            server.link(server.address.with_db(db), reply_seconds=None) as conn,
         ):
-            if is_terminal(sys.stderr) and not _is_read_only(link, words):
+            if is_terminal(sys.stderr) and not _is_read_only(conn, args):
                 announce(output, server)
-            _warn_of_one_node(output, server, words)
-            reply = link.call(*map(os.fsencode, words))
+            _warn_of_one_node(output, server, args)
+            reply = conn.call(*map(os.fsencode, args))
     except TargetError as error:
-        if words[0].lower() == "shutdown" and error.code == "target.lost":
+        if args[0].lower() == "shutdown" and error.code == "target.lost":
             return errors.OK  # it shut down before it could reply
         raise
-    return _show(output, words, reply)
+    return _show(output, args, reply)
 
 
-def _is_read_only(link: "Link", words: "Sequence[str]") -> bool:
+def _is_read_only(conn: "Link", args: "Sequence[str]") -> bool:
     """Return whether the server flags a command as read-only."""
-    if words[0].lower() in ("info", "ping"):
+    if args[0].lower() in ("info", "ping"):
         return True
-    match link.call("COMMAND", "INFO", os.fsencode(words[0])):
+    match conn.call("COMMAND", "INFO", os.fsencode(args[0])):
         case ((_name, _arity, tuple() as flags, *_more),):
             return b"readonly" in flags
     return False
 
 
-def _warn_of_one_node(output: Output, server: "Reached", words: "Sequence[str]") -> None:
-    if server.kind == "cluster" and words[0].lower() in PER_NODE:
+def _warn_of_one_node(output: Output, server: "Reached", args: "Sequence[str]") -> None:
+    if server.kind == "cluster" and args[0].lower() in PER_NODE:
         others = [str(master) for master in server.masters if str(master) != server.name]
         skipped = ", ".join((*others, *server.unreached))
         output.warning(
-            f"{words[0].upper()} applies only to node {server.name} of this Redis Cluster"
+            f"{args[0].upper()} applies only to node {server.name} of this Redis Cluster"
             + (f". Not included: {skipped}" if skipped else "")
         )
 
@@ -153,24 +153,24 @@ def _prompt(
         server = stack.enter_context(receiver("sentinel", request, spec))
 
         @functools.cache
-        def master() -> "Link":
-            reached = stack.enter_context(receiver("", request, spec))
-            announce(output, reached)
+        def connect_to_master() -> "Link":
+            master_server = stack.enter_context(receiver("", request, spec))
+            announce(output, master_server)
             return stack.enter_context(
-                reached.link(reached.address.with_db(db), reply_seconds=None)
+                master_server.link(master_server.address.with_db(db), reply_seconds=None)
             )
 
-        def send(link: "Link", words: "Sequence[str]") -> "Reply":
-            _refuse_streams(words)
-            _warn_of_one_node(output, server, words)
-            if server.kind == "sentinel itself" and words[0].lower() not in OF_A_SENTINEL:
-                link = master()
+        def send(conn: "Link", args: "Sequence[str]") -> "Reply":
+            _refuse_streams(args)
+            _warn_of_one_node(output, server, args)
+            if server.kind == "sentinel itself" and args[0].lower() not in OF_A_SENTINEL:
+                conn = connect_to_master()
             try:
-                reply = link.call(*map(os.fsencode, words))
+                reply = conn.call(*map(os.fsencode, args))
             except (TargetError, KeyboardInterrupt):
-                master.cache_clear()  # look the master up again, in case of a failover
+                connect_to_master.cache_clear()  # look the master up again, in case of a failover
                 raise
-            _show(output, words, reply)
+            _show(output, args, reply)
             return reply
 
         address = server.address.with_db(None if server.kind == "sentinel itself" else db)
@@ -178,39 +178,39 @@ def _prompt(
     return errors.OK
 
 
-def _show(output: Output, words: "Sequence[str]", reply: "Reply") -> int:
+def _show(output: Output, args: "Sequence[str]", reply: "Reply") -> int:
     """Print a reply, and return the exit status for it."""
     from sturdis.model import replies
 
     if output.json:
-        output.value(replies.jsonable(reply))
+        output.print_json(replies.jsonable(reply))
     elif is_terminal(sys.stdout):
-        output.text(replies.for_people(reply, prose=words[0].lower() in PROSE))
+        output.text(replies.for_people(reply, prose=args[0].lower() in PROSE))
     else:
         output.text(replies.bare(reply))
     return errors.CHECK_FAILED if isinstance(reply, replies.ErrorReply) else errors.OK
 
 
-def _refuse_streams(words: "Sequence[str]") -> None:
+def _refuse_streams(args: "Sequence[str]") -> None:
     """Reject commands that do not return exactly one reply.
 
     Raises:
         UsageError: `usage`.
     """
-    if words and not _is_answered_once(words):
+    if args and not _is_answered_once(args):
         raise UsageError(
             "usage",
-            f"{' '.join(words[:3])} is not supported",
+            f"{' '.join(args[:3])} is not supported",
             why="`sturdis cli` only supports commands that return exactly one reply",
             do="use redis-cli for this command",
         )
 
 
-def _is_answered_once(words: "Sequence[str]") -> bool:
+def _is_answered_once(args: "Sequence[str]") -> bool:
     """Return whether a command returns exactly one reply.
 
     `CLIENT REPLY` is also recognized when it is passed as a single argument.
     """
-    name, *rest = " ".join(words).lower().split() or [""]
+    name, *rest = " ".join(args).lower().split() or [""]
     silenced = (name, *rest[:1]) == ("client", "reply") and rest[1:2] != ["on"]
     return name not in NOT_ONE_REPLY and not silenced

@@ -71,7 +71,7 @@ class Prompt:
         """
         for line in _lines(self):
             try:
-                self._answer(_split(line))
+                self._execute(_split(line))
             except UsageError as error:
                 self._output.error(error)
             except SturdisError as error:
@@ -81,12 +81,12 @@ class Prompt:
                 self._close()  # or the next command would get this one's reply
         self._close()
 
-    def _answer(self, words: Sequence[str]) -> None:
+    def _execute(self, args: Sequence[str]) -> None:
         if self._link is None:
             self._link = self._connect(self._address, reply_seconds=None)
-        reply = self._send(self._link, words)
-        if words[0].lower() == "select" and not isinstance(reply, ErrorReply):
-            self._address = self._address.with_db(int(words[1]))
+        reply = self._send(self._link, args)
+        if args[0].lower() == "select" and not isinstance(reply, ErrorReply):
+            self._address = self._address.with_db(int(args[1]))
 
     def _close(self) -> None:
         if self._link is not None:
@@ -105,21 +105,21 @@ def _split(line: str) -> list[str]:
 
 def _lines(prompt: Prompt) -> Iterator[str]:
     """Yield non-empty input lines until the user exits."""
-    with _history() as remember:
+    with _history() as add_to_history:
         while True:
             try:
-                typed: str = click.prompt(
+                raw_line: str = click.prompt(
                     str(prompt), default="", show_default=False, prompt_suffix=" "
                 )
             except click.Abort:
                 click.echo()  # end the prompt's line
                 return
-            line = typed.strip()
+            line = raw_line.strip()
             if line.lower() in ("exit", "quit"):
                 return
             if line:
                 if not has_secret(line):
-                    remember(line)
+                    add_to_history(line)
                 yield line
 
 

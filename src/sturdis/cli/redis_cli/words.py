@@ -40,7 +40,7 @@ class RedisCliCommand(TargetCommand):
         # would make a health check pass.
         if args == ["-h"]:
             args = ["--help"]
-        arguments = self.split(ctx, args).arguments
+        arguments = self.classify_args(ctx, args).arguments
         start = next((index for index in arguments if not addresses.has_scheme(args[index])), None)
         if start is None or ctx.resilient_parsing:
             return super().parse_args(ctx, args)
@@ -50,9 +50,9 @@ class RedisCliCommand(TargetCommand):
         return super().parse_args(ctx, [*args[:start], "--", *_literal(args[start:], names)])
 
 
-def _refuse_late_target(words: Sequence[str]) -> None:
+def _refuse_late_target(args: Sequence[str]) -> None:
     """Reject `del KEY redis://…`, which would delete KEY on the default server."""
-    if words[0].lower() in DELETING and words[2:] and addresses.has_scheme(words[-1]):
+    if args[0].lower() in DELETING and args[2:] and addresses.has_scheme(args[-1]):
         raise UsageError(
             "usage",
             "the Redis URL must come before the Redis command, so nothing was sent",
@@ -64,16 +64,18 @@ def _refuse_late_target(words: Sequence[str]) -> None:
         )
 
 
-def _literal(words: Sequence[str], options: set[str]) -> list[str]:
+def _literal(args: Sequence[str], options: set[str]) -> list[str]:
     """Return the Redis command, dropping any `--` used to escape option-like arguments."""
-    ours = [index for index, word in enumerate(words) if word.partition("=")[0] in options]
-    if ours and "--" in words[: ours[0]]:
-        index = words.index("--")
-        return [*words[:index], *words[index + 1 :]]
-    naming = [index for index in ours if words[index].partition("=")[0] in NAMING_A_SERVER]
-    if not naming:
-        return list(words)
-    option = words[naming[0]].partition("=")[0]
+    option_indexes = [index for index, arg in enumerate(args) if arg.partition("=")[0] in options]
+    if option_indexes and "--" in args[: option_indexes[0]]:
+        index = args.index("--")
+        return [*args[:index], *args[index + 1 :]]
+    server_option_indexes = [
+        index for index in option_indexes if args[index].partition("=")[0] in NAMING_A_SERVER
+    ]
+    if not server_option_indexes:
+        return list(args)
+    option = args[server_option_indexes[0]].partition("=")[0]
     raise UsageError(
         "usage",
         f"{option} must come before the Redis command, so nothing was sent",
@@ -93,7 +95,7 @@ def named_target(
     Raises:
         UsageError: `usage` if several addresses are given, or `usage.address` if one is invalid.
     """
-    named = [address for address in (target, url) if address is not None]
+    candidates = [address for address in (target, url) if address is not None]
     if host is not None or port is not None:
         if host is not None and (not host or is_option(host)):
             raise UsageError(
@@ -103,7 +105,7 @@ def named_target(
                 do=f"pass -h HOST or {OPTION} ADDRESS. To see all options, run:\n"
                 f"  {sturdis()} cli --help",
             )
-        named.append(addresses.from_host_and_port(host or "127.0.0.1", str(port or "")))
-    if len(named) > 1:
+        candidates.append(addresses.from_host_and_port(host or "127.0.0.1", str(port or "")))
+    if len(candidates) > 1:
         raise several_targets(click.get_current_context())
-    return named[0] if named else None
+    return candidates[0] if candidates else None

@@ -29,7 +29,7 @@ class Counts:
     """Number of jobs held back by `keepLastIfActive`, which are not counted as lost."""
 
     @classmethod
-    def of(cls, plan: Plan, outcomes: Sequence[Outcome]) -> "Counts":
+    def from_plan(cls, plan: Plan, outcomes: Sequence[Outcome]) -> "Counts":
         """Count the jobs in a plan, using `outcomes` to identify active and held-back jobs."""
         by_queue: dict[Queue, Counter[str]] = {}
         for (queue, state), number in (+plan.jobs).most_common():
@@ -55,74 +55,83 @@ class Counts:
         return unfinished(self.states)
 
     @property
-    def main(self) -> int:
+    def headline_count(self) -> int:
         """The number of unfinished jobs, or of finished jobs if there are no unfinished ones."""
         return self.unfinished or self.states.total()
 
     @property
-    def others(self) -> int:
+    def extra_count(self) -> int:
         """The number of jobs under "Also restored"."""
-        return self.states.total() - self.main + self.held_back
+        return self.states.total() - self.headline_count + self.held_back
 
-    def table(self, most: int) -> str:
+    def format_table(self, most: int) -> str:
         """Format the jobs counted in the headline as a table of up to `most` queues."""
         hidden = FINISHED if self.unfinished else ()
         rows = {
-            queue.short: shown
+            queue.short_name: visible_counts
             for queue, states in self.by_queue.items()
-            if (shown := {state: jobs for state, jobs in states.items() if state not in hidden})
+            if (
+                visible_counts := {
+                    state: jobs for state, jobs in states.items() if state not in hidden
+                }
+            )
         }
         return states_table(rows, most)
 
-    def also(self, schedulers: int, *, has_settings: bool) -> str:
+    def describe_extras(self, schedulers: int, *, has_settings: bool) -> str:
         """Describe the items restored in addition to the jobs counted in the headline."""
-        parts = [*self._other_jobs()]
+        parts = [*self._describe_extra_jobs()]
         if schedulers:
             parts.append(counted(schedulers, "scheduler"))
         if has_settings:
             parts.append("the queue settings")
-        listed = " and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
-        return f"Also restored: {listed}." if parts else ""
+        item_list = " and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
+        return f"Also restored: {item_list}." if parts else ""
 
-    def _other_jobs(self) -> Iterator[str]:
+    def _describe_extra_jobs(self) -> Iterator[str]:
         for state in FINISHED if self.unfinished else ():
             if number := self.states[state]:
                 yield counted(number, f"{state} job")
         if self.held_back:
             yield f"{counted(self.held_back, 'job')} held back by keepLastIfActive"
 
-    def difference(self, listed: int | None) -> str:
+    def explain_difference(self, listed: int | None) -> str:
         """Explain why the restored job count differs from the `listed` size of the loss."""
         # A loss that raises no alert may count failed jobs too.
-        if listed is None or listed in (self.main, self.states.total()):
+        if listed is None or listed in (self.headline_count, self.states.total()):
             return ""
         start = f"The loss is listed with {counted(listed, 'job')}"
-        if listed > self.main:
-            rest = counted(listed - self.main, "is", "are")
+        if listed > self.headline_count:
+            rest = counted(listed - self.headline_count, "is", "are")
             return f"{start}, of which {rest} skipped or already on the server."
         return (
-            f"{start}, which does not include {self.main - listed:,} more, such as the next "
+            f"{start}, which does not include {self.headline_count - listed:,} more, such as the next "
             "job of a scheduler, or jobs whose data survived while their list was deleted."
         )
 
 
 def _outcome_of(queue: Queue, outcomes: Sequence[Outcome]) -> Outcome | None:
     # A plan omits the database if the address selects it.
-    named = [outcome for outcome in outcomes if outcome.queue.base == queue.base]
-    exact = [outcome for outcome in named if (outcome.queue.db or 0) == (queue.db or 0)]
-    return next(iter(exact or named), None)
+    candidates = [outcome for outcome in outcomes if outcome.queue.base == queue.base]
+    exact = [outcome for outcome in candidates if (outcome.queue.db or 0) == (queue.db or 0)]
+    return next(iter(exact or candidates), None)
 
 
 def states_table(by_queue: Mapping[str, Mapping[str, int]], most: int) -> str:
     """Format job counts as a table of up to `most` queues, with one column per state."""
-    rows, more = [*by_queue.items()][:most], [*by_queue.values()][most:]
-    used = {state for _name, counts in rows for state, jobs in counts.items() if jobs}
-    states = [*(state for state in _ORDER if state in used), *sorted(used.difference(_ORDER))]
+    rows, hidden_queues = [*by_queue.items()][:most], [*by_queue.values()][most:]
+    used_states = {state for _name, counts in rows for state, jobs in counts.items() if jobs}
+    states = [
+        *(state for state in _ORDER if state in used_states),
+        *sorted(used_states.difference(_ORDER)),
+    ]
     states = states or ["waiting"]
     cells = ([name, *(f"{counts.get(state, 0):,}" for state in states)] for name, counts in rows)
-    jobs = counted(sum(sum(counts.values()) for counts in more), "job")
-    hidden = f"Not shown: {jobs} in {counted(len(more), 'more queue')}. Use --json to list all."
+    jobs = counted(sum(sum(counts.values()) for counts in hidden_queues), "job")
+    hidden = (
+        f"Not shown: {jobs} in {counted(len(hidden_queues), 'more queue')}. Use --json to list all."
+    )
     return screen.lines(
         screen.table(("queue", *states), cells, right=states),
-        screen.paragraph(hidden) if more else "",
+        screen.paragraph(hidden) if hidden_queues else "",
     )

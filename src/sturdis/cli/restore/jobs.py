@@ -82,9 +82,9 @@ class Origin:
     listed: int | None = None
     """The job count shown for this loss in the list of losses."""
 
-    def counts(self, plan: Plan) -> Counts | None:
+    def count_jobs(self, plan: Plan) -> Counts | None:
         """Count a plan's jobs like the list of losses, or return None for a user's file."""
-        return None if self.outcomes is None else Counts.of(plan, self.outcomes)
+        return None if self.outcomes is None else Counts.from_plan(plan, self.outcomes)
 
 
 @dataclass(frozen=True)
@@ -104,80 +104,82 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
     The exit code is `CHECK_FAILED` if the file was saved to undo a command such as `queues remove`
     and could not be fully restored.
     """
-    done = perform(output, server, path, origin, choices)
-    output.answer(done.values, done.text)
-    return done.status
+    result = perform(output, server, path, origin, choices)
+    output.print_result(result.values, result.text)
+    return result.status
 
 
 def perform(output: Output, server: Reached, path: Path, origin: Origin, choices: Choices) -> Done:
     """Like `run`, but leave printing the result to the caller."""
     saved = origin.saved or read(path)
     options = Options(origin.again, choices.release, choices.new_ids, choices.source_db)
-    refusal = f"{server.name} does not allow reading its queues"
+    denied_message = f"{server.name} does not allow reading its queues"
     with (
-        server.link() as link,
-        scripts.allowed(link, refusal),
+        server.link() as conn,
+        scripts.allowed(conn, denied_message),
         progress.spinner("Comparing the jobs with the server"),
     ):
-        plan = planning.plan(link, path, saved, options)
-    shown_plan = screen.sections(
+        plan = planning.plan(conn, path, saved, options)
+    plan_output = screen.sections(
         plan_text(plan, origin, server.commands),
-        screen.paragraph(f"Destination: {server.described}"),
+        screen.paragraph(f"Destination: {server.description}"),
     )
     values = {"target": server.name, "dry_run": choices.dry_run, **origin.values}
     values |= plan_values(plan, origin)
     if choices.dry_run:
-        return Done(OK, values, screen.sections(shown_plan, screen.DRY_RUN))
-    result, mapping, counts = Restored.of(plan), None, origin.counts(plan)
+        return Done(OK, values, screen.sections(plan_output, screen.DRY_RUN))
+    result, mapping_path, counts = Restored.from_plan(plan), None, origin.count_jobs(plan)
     # Even with nothing to restore, --yes records on the server which jobs were replaced by newer
     # ones with the same deduplication id.
     if plan.is_empty and not (plan.duplicates and choices.yes):
-        summary = shown_plan
+        summary = plan_output
     else:
-        output.text(shown_plan + "\n", err=True)
-        do = "run the same command again with --yes"
-        cli_output.ask("Restore them?", yes=choices.yes, refused="nothing was restored", do=do)
-        mapping = _write_mapping(output, server, plan.renamed)
-        with server.link() as link, scripts.allowed(link, refusal):
+        output.text(plan_output + "\n", err=True)
+        advice = "run the same command again with --yes"
+        cli_output.ask("Restore them?", yes=choices.yes, refused="nothing was restored", do=advice)
+        mapping_path = _write_mapping(output, server, plan.renamed)
+        with server.link() as conn, scripts.allowed(conn, denied_message):
             result = _restore(
-                output, server.name, link, path, plan=plan, origin=origin, options=options
+                output, server.name, conn, path, plan=plan, origin=origin, options=options
             )
-        if taken_meanwhile := set(result.renamed) - set(plan.renamed):
-            mapping = _write_mapping(output, server, [*taken_meanwhile], mapping)
-        closing = () if plan.is_empty else origin.closing
-        notes = (*_summary(result, origin, mapping, server.commands), *closing)
+        if late_conflicts := set(result.renamed) - set(plan.renamed):
+            mapping_path = _write_mapping(output, server, [*late_conflicts], mapping_path)
+        closing_notes = () if plan.is_empty else origin.closing
+        notes = (*_summary(result, origin, mapping_path, server.commands), *closing_notes)
         if counts:
-            also = counts.also(result.schedulers, has_settings=bool(plan.settings))
-            notes = (also, *_were_active(counts, server.commands), *notes)
+            extras_note = counts.describe_extras(
+                result.schedulers, has_settings=bool(plan.settings)
+            )
+            notes = (extras_note, *_were_active(counts, server.commands), *notes)
         summary = screen.sections(_result_headline(result, counts), notes_text(filter(None, notes)))
     for warning in _warnings(result):
         output.warning(warning)
-    values |= _result_values(result, origin, mapping)
+    values |= _result_values(result, origin, mapping_path)
     if counts and counts.unfinished:
-        values["unfinished_jobs"] = max(0, result.back - counts.others)
+        values["unfinished_jobs"] = max(0, result.back - counts.extra_count)
     is_incomplete = result.conflicts or result.duplicates or result.uncertain or result.not_undone
     status = CHECK_FAILED if is_incomplete and not saved.reasons <= {*LOST} else OK
     return Done(status, values, summary)
 
 
 def _restore(
-    output: Output, server: str, link: Link, path: Path, *,
+    output: Output, server: str, conn: Link, path: Path, *,
     plan: Plan, origin: Origin, options: Options,
 ) -> Restored:  # fmt: skip
     log_entry: dict[str, object] = {"jobs": 0, "queues": [*map(str, plan.saved.releases)]}
     if origin.saved:
         log_entry["export"] = str(path.absolute())
-    doing = "Restoring (after Ctrl-C, run it again to continue)"
-    with logged(output, "restore", server, log_entry), progress.task(output, doing) as show:
+    label = "Restoring (after Ctrl-C, run it again to continue)"
+    with logged(output, "restore", server, log_entry), progress.task(output, label) as show:
 
         def record_progress(restored: int) -> None:
             log_entry["jobs"] = restored
-            show(doing, restored, plan.jobs.total(), "jobs")
+            show(label, restored, plan.jobs.total(), "jobs")
 
         if not plan.is_empty:
-            origin.prepare(link)
-        result = restore.restore(link, path, plan.saved, record_progress, **asdict(options))
-        origin.conclude(link)
+            origin.prepare(conn)
+        result = restore.restore(conn, path, plan.saved, record_progress, **asdict(options))
+        origin.conclude(conn)
         return result
 
 
@@ -199,8 +201,8 @@ def _write_mapping(
 
 def plan_text(plan: Plan, origin: Origin, commands: Commands = PLAIN) -> str:
     """Format a restore plan, including the jobs it skips."""
-    if counts := origin.counts(plan):
-        total, table = counts.main, counts.table(SHOWN_QUEUES)
+    if counts := origin.count_jobs(plan):
+        total, table = counts.headline_count, counts.format_table(SHOWN_QUEUES)
     else:
         rows = (
             (str(queue), f"{sum(states.values()):,}", _by_state(states))
@@ -233,9 +235,9 @@ def plan_lines(
     plan: Plan, origin: Origin | None = None, commands: Commands = PLAIN
 ) -> Iterator[str]:
     """Yield the notes printed below the plan's table."""
-    if origin and (counts := origin.counts(plan)):
-        also = counts.also(plan.schedulers, has_settings=bool(plan.settings))
-        yield from filter(None, (also, counts.difference(origin.listed)))
+    if origin and (counts := origin.count_jobs(plan)):
+        extras_note = counts.describe_extras(plan.schedulers, has_settings=bool(plan.settings))
+        yield from filter(None, (extras_note, counts.explain_difference(origin.listed)))
     else:
         yield from _beside_jobs(plan)
     for queue in plan.pauses:
@@ -251,9 +253,9 @@ def plan_lines(
 
 
 def _beside_jobs(plan: Plan) -> Iterator[str]:
-    if more := [*_by_queue(plan).values()][SHOWN_QUEUES:]:
-        jobs = counted(sum(sum(states.values()) for states in more), "job")
-        yield f"Not shown: {jobs} in {counted(len(more), 'more queue')}. Use --json to list all."
+    if remaining := [*_by_queue(plan).values()][SHOWN_QUEUES:]:
+        jobs = counted(sum(sum(states.values()) for states in remaining), "job")
+        yield f"Not shown: {jobs} in {counted(len(remaining), 'more queue')}. Use --json to list all."
     if plan.schedulers:
         yield f"{counted(plan.schedulers, 'scheduler')} will be restored."
     if plan.settings:
@@ -274,8 +276,8 @@ def _were_active(counts: Counts, commands: Commands) -> Iterator[str]:
     reason = INTERRUPTED.partition(";")[0]
     for queue in queues[:SHOWN]:
         yield f"  {queue_task(commands, 'find', queue, '--reason', reason)}"
-    if more := [queue.short for queue in queues[SHOWN:]]:
-        yield f"Do the same for {units.listed(more, SHOWN_QUEUES)}."
+    if remaining := [queue.short_name for queue in queues[SHOWN:]]:
+        yield f"Do the same for {units.listed(remaining, SHOWN_QUEUES)}."
 
 
 def _waiting_parents(children: Sequence[FailedChild], commands: Commands) -> Iterator[str]:
@@ -310,11 +312,11 @@ def _exceptions(plan: Plan, origin: Origin) -> Iterator[str]:
     if present := plan.present + origin.skipped:
         jobs = counted(present, "job that already exists or has", "jobs that already exist or have")
         yield f"Skipping {jobs} already run."
-    yield from _left_out(Restored.of(plan), origin, "Skipping")
+    yield from _left_out(Restored.from_plan(plan), origin, "Skipping")
     if parents := plan.parents_gone_on:
-        named = units.listed([*map(units.printable, parents)], SHOWN)
+        parent_list = units.listed([*map(units.printable, parents)], SHOWN)
         yield (
-            f"{counted(len(parents), 'parent')} ({named}) already ran or disappeared. "
+            f"{counted(len(parents), 'parent')} ({parent_list}) already ran or disappeared. "
             "The children will be restored, but no parent is waiting for their results."
         )
 
@@ -322,7 +324,7 @@ def _exceptions(plan: Plan, origin: Origin) -> Iterator[str]:
 def _left_out(result: Restored, origin: Origin, verb: str) -> Iterator[str]:
     """Yield notes about skipped jobs, with the option that would restore them."""
 
-    def advice(option: str, purpose: str) -> str:
+    def format_hint(option: str, purpose: str) -> str:
         if origin.repeat:
             return f"{purpose}, run:\n  {origin.repeat} {option}"
         return f"{purpose}, add {option}."
@@ -334,7 +336,7 @@ def _left_out(result: Restored, origin: Origin, verb: str) -> Iterator[str]:
     if result.in_flows:
         yield f"{verb} {counted(result.in_flows, 'more job')} in the same flows."
     if result.conflicts or result.duplicates:
-        yield advice("--new-ids", "To restore them too")
+        yield format_hint("--new-ids", "To restore them too")
     if result.before:
         jobs = counted(result.before, "job")
         yield f"{verb} {jobs} that may have run already (restored before, or never removed)."
@@ -344,24 +346,24 @@ def _left_out(result: Restored, origin: Origin, verb: str) -> Iterator[str]:
             "longer has. It is unknown whether a worker took them or the command failed halfway."
         )
     if origin.repeat and (result.before or result.uncertain):
-        yield advice("--again", "To restore them even if they have run")
+        yield format_hint("--again", "To restore them even if they have run")
 
 
 def _result_headline(result: Restored, counts: Counts | None) -> str:
     if counts:
-        jobs = max(0, result.back - counts.others)
+        jobs = max(0, result.back - counts.extra_count)
         return screen.headline(f"Restored {counted(jobs, 'job')}", "green")
     schedulers = f" and {counted(result.schedulers, 'scheduler')}" if result.schedulers else ""
     return screen.headline(f"Restored {counted(result.back, 'job')}{schedulers}", "green")
 
 
 def _summary(
-    result: Restored, origin: Origin, mapping: Path | None, commands: Commands
+    result: Restored, origin: Origin, mapping_path: Path | None, commands: Commands
 ) -> Iterator[str]:
     if result.undone:
         yield f"Undid {counted(result.undone, 'fix', 'fixes')}."
     if result.renamed:
-        where = f" The new IDs are listed in {mapping}" if mapping else ""
+        where = f" The new IDs are listed in {mapping_path}" if mapping_path else ""
         yield f"{_ids(result.renamed)} got a new ID of the form ID-TIMESTAMP.{where}"
     yield from _left_out(result, origin, "Skipped")
     yield from _waiting_parents(result.failed_children, commands)
@@ -375,15 +377,15 @@ def _warnings(result: Restored) -> Iterator[str]:
             f"the children of {counted(result.stuck_parents, 'parent')} are not on the server. "
             "Restore their queues too. If they were skipped as restored before, add --again."
         )
-    if went_on := len(result.parents_gone_on):
-        parents = counted(went_on, "parent")
+    if missing_parents := len(result.parents_gone_on):
+        parents = counted(missing_parents, "parent")
         yield (
             f"no parent is waiting for some restored children: {parents} already ran or "
             "disappeared."
         )
     yield from (units.shortened(escaped(line), 200) for line in result.not_undone[:SHOWN])
-    if more := result.not_undone[SHOWN:]:
-        fixes = counted(len(more), "more fix", "more fixes")
+    if remaining := result.not_undone[SHOWN:]:
+        fixes = counted(len(remaining), "more fix", "more fixes")
         yield f"{fixes} could not be undone. Use --json to list all."
 
 
@@ -400,7 +402,7 @@ def _by_queue(plan: Plan) -> dict[Queue, dict[str, int]]:
 
 
 def _ids(jobs: Sequence[Conflict]) -> str:
-    ids = [f"{job.queue.short} {units.printable(job.id)}" for job in jobs]
+    ids = [f"{job.queue.short_name} {units.printable(job.id)}" for job in jobs]
     return f"{counted(len(ids), 'job')} ({units.listed(ids, SHOWN)})"
 
 
@@ -423,7 +425,7 @@ def _child_values(children: Sequence[FailedChild]) -> list[dict[str, object]]:
 def plan_values(plan: Plan, origin: Origin | None = None) -> dict[str, object]:
     """Convert a plan to a JSON-serializable dict."""
     origin, by_queue, saved = origin or Origin(), _by_queue(plan), plan.saved
-    counts = origin.counts(plan)
+    counts = origin.count_jobs(plan)
     return {
         "jobs": plan.jobs.total(),
         **({"unfinished_jobs": counts.unfinished} if counts else {}),
@@ -443,7 +445,9 @@ def plan_values(plan: Plan, origin: Origin | None = None) -> dict[str, object]:
     }
 
 
-def _result_values(result: Restored, origin: Origin, mapping: Path | None) -> dict[str, object]:
+def _result_values(
+    result: Restored, origin: Origin, mapping_path: Path | None
+) -> dict[str, object]:
     return {
         "jobs": result.back,
         "schedulers": result.schedulers,
@@ -451,7 +455,7 @@ def _result_values(result: Restored, origin: Origin, mapping: Path | None) -> di
         "before": result.before,
         "conflicts": _job_values(result.conflicts, origin),
         "renamed": _job_values(result.renamed, origin),
-        "new_ids_file": mapping and str(mapping),
+        "new_ids_file": mapping_path and str(mapping_path),
         "duplicates": _job_values(result.duplicates, origin),
         "stuck_parents": result.stuck_parents,
         "parents_gone_on": len(result.parents_gone_on),

@@ -26,33 +26,38 @@ class Listing:
     options: Sequence[str] = ()
     """Options from the command line, which each suggested command repeats."""
 
-    def command(self, loss: Loss) -> str:
+    def build_command(self, loss: Loss) -> str:
         """Return the command that restores one loss."""
         return loss_screen.restore_command(loss, self.status.advice, self.options)
 
-    def text(self, offer: Offer) -> str:
+    def format_losses(self, offer: Offer) -> str:
         """Return the losses with the command for each, and the backup's warnings."""
-        certain = [loss for loss in offer.losses if loss.is_certain]
-        purpose = "To restore a loss, run its command:" if certain[1:] else "Restore the jobs:"
+        certain_losses = [loss for loss in offer.losses if loss.is_certain]
+        purpose = (
+            "To restore a loss, run its command:" if certain_losses[1:] else "Restore the jobs:"
+        )
         return screen.sections(
-            _overview(offer, certain),
-            screen.suggestion(purpose, *map(self.command, certain)) if certain else "",
-            self.uncertain_text([loss for loss in offer.losses if not loss.is_certain]),
-            self.warnings(offer),
+            _overview(offer, certain_losses),
+            screen.suggestion(purpose, *map(self.build_command, certain_losses))
+            if certain_losses
+            else "",
+            self.format_uncertain_losses([loss for loss in offer.losses if not loss.is_certain]),
+            self.format_warnings(offer),
         )
 
-    def uncertain_text(self, losses: Sequence[Loss]) -> str:
+    def format_uncertain_losses(self, losses: Sequence[Loss]) -> str:
         """Explain why each loss is not restored by default, and how to restore it anyway."""
         return screen.lines(
             *(
                 screen.suggestion(
-                    f"{loss_screen.remark(loss)}\nTo restore it anyway, run:", self.command(loss)
+                    f"{loss_screen.remark(loss)}\nTo restore it anyway, run:",
+                    self.build_command(loss),
                 )
                 for loss in losses
             )
         )
 
-    def warnings(self, offer: Offer | None = None) -> str:
+    def format_warnings(self, offer: Offer | None = None) -> str:
         """Return the faults and notes of the backup."""
         notes = [*self.status.notes]
         if offer and offer.earlier:
@@ -61,58 +66,69 @@ class Listing:
         faults = loss_screen.faults_text(self.status.faults, "warning")
         return screen.sections(faults, loss_screen.notes_text(notes))
 
-    def values(self, offer: Offer) -> dict[str, object]:
+    def to_dict(self, offer: Offer) -> dict[str, object]:
         """Convert the losses and the backup's warnings to a JSON-serializable dict."""
         status = self.status
         losses = [
             loss_screen.values(loss, status.advice, self.options)
             for loss in (*offer.earlier, *offer.losses)
         ]
-        doubts = {"problems": [str(fault) for fault in status.faults], "notes": status.notes}
-        return {"store": status.advice.store, "losses": losses, **doubts}
+        warning_fields = {
+            "problems": [str(fault) for fault in status.faults],
+            "notes": status.notes,
+        }
+        return {"store": status.advice.store, "losses": losses, **warning_fields}
 
-    def print_only(self, output: Output, offer: Offer) -> int:
+    def print_without_restoring(self, output: Output, offer: Offer) -> int:
         """Print the command for each loss, and why nothing was restored; return the exit code."""
-        refusal = offer.refusal
-        assert refusal is not None  # noqa: S101  otherwise all data is restored
+        error = offer.refusal
+        assert error is not None  # noqa: S101  otherwise all data is restored
         if not output.json:
-            output.text(self.text(offer))
-            output.aside("")
+            output.text(self.format_losses(offer))
+            output.info("")
         # Do not report a list of losses or an unsupported backup mode as an error.
-        if not output.json and (offer.losses or refusal.code == "archive.foreign"):
-            output.aside(_explained(refusal))
+        if not output.json and (offer.losses or error.code == "archive.foreign"):
+            output.info(_explained(error))
         else:
-            output.error(refusal, self.values(offer))
-        return refusal.exit_status
+            output.error(error, self.to_dict(offer))
+        return error.exit_status
 
     def print_dry_run(self, output: Output, offer: Offer, point: Mapping[str, object]) -> None:
         """Print the losses as the result of a dry run. `point` has further fields for JSON."""
-        refusal = offer.refusal
-        assert refusal is not None  # noqa: S101  otherwise all data would be restored
+        error = offer.refusal
+        assert error is not None  # noqa: S101  otherwise all data would be restored
         if output.json:
             # Scripts read `error` to learn how the command would end without --dry-run.
-            output.error(refusal, {**point, **self.values(offer)})
+            output.error(error, {**point, **self.to_dict(offer)})
             return
         if offer.losses:
             advice = screen.paragraph("To restore a loss, run its command without --dry-run.")
         else:
-            advice = _explained(refusal, "without --dry-run, this command fails: ")
-        output.text(screen.sections(self.text(offer), screen.lines(screen.DRY_RUN, advice)))
+            advice = _explained(error, "without --dry-run, this command fails: ")
+        output.text(
+            screen.sections(self.format_losses(offer), screen.lines(screen.DRY_RUN, advice))
+        )
 
-    def ask(self, output: Output, offer: Offer, *, is_dry_run: bool = False) -> list[Loss]:
+    def select_losses(
+        self, output: Output, offer: Offer, *, is_dry_run: bool = False
+    ) -> list[Loss]:
         """Show the losses and return the selected ones, prompting the user if necessary.
 
         Raises:
             CancelledError: `usage.not_agreed`: none was chosen, and this is not a dry run.
         """
-        certain = [loss for loss in offer.losses if loss.is_certain]
-        if 0 < len(certain) <= MOST_IN_TURN:
-            uncertain = self.uncertain_text([loss for loss in offer.losses if not loss.is_certain])
-            text = screen.sections(_overview(offer, certain), uncertain, self.warnings(offer))
+        certain_losses = [loss for loss in offer.losses if loss.is_certain]
+        if 0 < len(certain_losses) <= MOST_IN_TURN:
+            uncertain = self.format_uncertain_losses(
+                [loss for loss in offer.losses if not loss.is_certain]
+            )
+            text = screen.sections(
+                _overview(offer, certain_losses), uncertain, self.format_warnings(offer)
+            )
             output.text(f"{text}\n", err=True)
-            return certain
+            return certain_losses
         text = screen.sections(
-            _overview(offer, offer.losses, is_numbered=True), self.warnings(offer)
+            _overview(offer, offer.losses, is_numbered=True), self.format_warnings(offer)
         )
         output.text(f"{text}\n", err=True)
         is_all = len(offer.default) == len(offer.losses) > 1
@@ -133,29 +149,29 @@ class Listing:
         return [offer.losses[number - 1] for number in numbers]
 
 
-def _overview(offer: Offer, explained: Sequence[Loss], *, is_numbered: bool = False) -> str:
+def _overview(offer: Offer, annotated_losses: Sequence[Loss], *, is_numbered: bool = False) -> str:
     """Format the headline, the table of losses, and notes on the given losses."""
-    certain = [loss for loss in offer.losses if loss.is_certain]
+    certain_losses = [loss for loss in offer.losses if loss.is_certain]
     if not offer.losses:
         headline = screen.headline("No lost jobs found")
-    elif not certain:
+    elif not certain_losses:
         headline = screen.headline("Redis may have lost jobs", "yellow")
-    elif any(loss.jobs is None for loss in certain):
+    elif any(loss.jobs is None for loss in certain_losses):
         headline = screen.headline("Redis has lost data that the backup contains", "red")
     else:
-        jobs = units.counted(sum(loss.jobs or 0 for loss in certain), "unfinished job")
+        jobs = units.counted(sum(loss.jobs or 0 for loss in certain_losses), "unfinished job")
         headline = screen.headline(f"Redis has lost {jobs}", "red")
     return screen.sections(
         headline,
         loss_screen.table(offer.losses, is_numbered=is_numbered),
-        screen.lines(*(screen.paragraph(loss_screen.remark(loss)) for loss in explained)),
+        screen.lines(*(screen.paragraph(loss_screen.remark(loss)) for loss in annotated_losses)),
     )
 
 
-def _explained(refusal: SturdisError, start: str = "") -> str:
+def _explained(error: SturdisError, prefix: str = "") -> str:
     """Format an error as plain sentences, with passwords redacted."""
-    reason = without_passwords(f"{start}{refusal.what}: {refusal.why}")
-    steps = units.capitalized(without_passwords(refusal.do, keep_users=True))
+    reason = without_passwords(f"{prefix}{error.what}: {error.why}")
+    steps = units.capitalized(without_passwords(error.do, keep_users=True))
     return screen.lines(screen.paragraph(loss_screen.sentence(reason)), screen.advice(steps))
 
 

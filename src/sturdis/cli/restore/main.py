@@ -151,44 +151,44 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     place, reach = place if target is None else target, options.pop("reach")
     # Cached, since it may warn, and ask for the password.
     request = cache(lambda: reach.server(output, place, "restore", options["store"]))
-    typed = Typed(place=place, is_server=is_server, target=request, **options)
-    wanted = plan.parse_moment(typed.moment, clock.now_ms())
+    opts = Typed(place=place, is_server=is_server, target=request, **options)
+    requested_point = plan.parse_moment(opts.moment, clock.now_ms())
     has_point = ctx.get_parameter_source("moment") is ParameterSource.COMMANDLINE
-    if typed.loss:
-        _refuse_with_loss(typed, has_point=has_point)
-        return _recovery(output, typed).of_typed_losses()
-    if typed.queue or typed.all_queues:
-        return _recovery(output, typed).of_queues(wanted)
-    if is_server and not (has_point or typed.replace):
-        return _restore_all_or_losses(output, typed)
-    if refusal := _needs_queue(typed):
-        raise refusal
-    _require_destination(typed)
-    return _restore_all(output, typed, wanted)
+    if opts.loss:
+        _refuse_with_loss(opts, has_point=has_point)
+        return _recovery(output, opts).restore_requested_losses()
+    if opts.queue or opts.all_queues:
+        return _recovery(output, opts).restore_queues(requested_point)
+    if is_server and not (has_point or opts.replace):
+        return _restore_all_or_losses(output, opts)
+    if error := _needs_queue(opts):
+        raise error
+    _require_destination(opts)
+    return _restore_all(output, opts, requested_point)
 
 
-def _recovery(output: Output, typed: Typed) -> "Recovery":
+def _recovery(output: Output, opts: Typed) -> "Recovery":
     from sturdis.cli.restore.recovery import Recovery
 
-    return Recovery(output, typed)
+    return Recovery(output, opts)
 
 
-def _refuse_with_loss(typed: Typed, *, has_point: bool) -> None:
-    others = {
+def _refuse_with_loss(opts: Typed, *, has_point: bool) -> None:
+    conflicts = {
         "--to": has_point,
-        "--queue": typed.queue,
-        "--all-queues": typed.all_queues,
-        "--only": typed.only,
-        "--replace": typed.replace,
+        "--queue": opts.queue,
+        "--all-queues": opts.all_queues,
+        "--only": opts.only,
+        "--replace": opts.replace,
     }
-    for option in (option for option, is_typed in others.items() if is_typed):
+    for option in (option for option, is_set in conflicts.items() if is_set):
         raise UsageError(
             "usage",
             f"--loss cannot be combined with {option}",
             why="--loss restores exactly the jobs of a listed loss, and changes nothing else",
             do=f"remove either --loss or {option}",
         )
-    if typed.place is not None and not typed.is_server:
+    if opts.place is not None and not opts.is_server:
         raise UsageError(
             "usage",
             "--loss cannot be combined with a directory",
@@ -198,9 +198,9 @@ def _refuse_with_loss(typed: Typed, *, has_point: bool) -> None:
         )
 
 
-def _needs_queue(typed: Typed) -> UsageError | None:
+def _needs_queue(opts: Typed) -> UsageError | None:
     """Return an error if a given option is not valid for a full restore, or None."""
-    unused = [name for name in _QUEUE_OPTIONS if getattr(typed, name)]
+    unused = [name for name in _QUEUE_OPTIONS if getattr(opts, name)]
     if not unused:
         return None
     option = f"--{unused[0].replace('_', '-')}"
@@ -212,7 +212,7 @@ def _needs_queue(typed: Typed) -> UsageError | None:
     )
 
 
-def _restore_all_or_losses(output: Output, typed: Typed) -> int:
+def _restore_all_or_losses(output: Output, opts: Typed) -> int:
     """Run a full restore into an empty server, or offer to restore individual losses.
 
     Losses are offered if a full restore is not possible or there is no data to restore.
@@ -220,44 +220,44 @@ def _restore_all_or_losses(output: Output, typed: Typed) -> int:
     from sturdis.data.restore import plan
     from sturdis.data.restore.queues import offer
 
-    into = _needs_queue(typed) or _destination(typed)
+    destination = _needs_queue(opts) or _destination(opts)
     latest = None
-    if isinstance(into, SturdisError):
-        listing = _listing(output, typed, into)
-        planned = offer.plan(listing.status, into, is_agreed=typed.yes)
+    if isinstance(destination, SturdisError):
+        listing = _listing(output, opts, destination)
+        loss_offer = offer.plan(listing.status, destination, is_agreed=opts.yes)
     else:
-        with _staged(output, typed, plan.Latest(), into) as (restored, resolved, finish):
-            latest = _point_values(typed, restored, resolved)
+        with _staged(output, opts, plan.Latest(), destination) as (restored, resolved, finish):
+            latest = _point_values(opts, restored, resolved)
             if restored.keys or restored.libraries:
                 return finish()
-            listing = _listing(output, typed, None)
-            planned = offer.plan(listing.status, None, is_agreed=typed.yes)
-            if planned.refusal is None:
-                if planned.losses:
-                    output.aside(listing.text(planned) + "\n")
+            listing = _listing(output, opts, None)
+            loss_offer = offer.plan(listing.status, None, is_agreed=opts.yes)
+            if loss_offer.refusal is None:
+                if loss_offer.losses:
+                    output.info(listing.format_losses(loss_offer) + "\n")
                 return finish()
-    if not planned.losses or typed.yes or output.json or not cli_output.can_ask():
-        if not typed.dry_run:
-            return listing.print_only(output, planned)
+    if not loss_offer.losses or opts.yes or output.json or not cli_output.can_ask():
+        if not opts.dry_run:
+            return listing.print_without_restoring(output, loss_offer)
         if output.json and latest is None:
-            latest = _latest_point_values(output, typed)
-        listing.print_dry_run(output, planned, latest or {})
+            latest = _latest_point_values(output, opts)
+        listing.print_dry_run(output, loss_offer, latest or {})
         return OK
-    chosen = listing.ask(output, planned, is_dry_run=typed.dry_run)
-    return _recovery(output, typed).of_losses(chosen) if chosen else OK
+    selected_losses = listing.select_losses(output, loss_offer, is_dry_run=opts.dry_run)
+    return _recovery(output, opts).restore_losses(selected_losses) if selected_losses else OK
 
 
-def _latest_point_values(output: Output, typed: Typed) -> dict[str, object]:
+def _latest_point_values(output: Output, opts: Typed) -> dict[str, object]:
     """Return the latest restore point for dry-run JSON, or an empty dict if loading fails."""
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.archive.stream.damage import recording_damage
     from sturdis.data.restore import plan, run
 
     try:
-        with recording_damage(open_store(typed.store)):
-            resolved = _resolve(output, typed, plan.Latest())
-            request = run.RestoreRequest(typed.store, resolved.point, typed.server, typed.pause)
-            return _point_values(typed, run.look(request, show_copying), resolved)
+        with recording_damage(open_store(opts.store)):
+            resolved = _resolve(output, opts, plan.Latest())
+            request = run.RestoreRequest(opts.store, resolved.point, opts.server, opts.pause)
+            return _point_values(opts, run.look(request, show_copying), resolved)
     except SturdisError as error:
         # Single queues may still be restorable, so the list of losses is worth printing.
         if error.code != "archive.foreign":  # a backup in export mode has no such point
@@ -265,22 +265,22 @@ def _latest_point_values(output: Output, typed: Typed) -> dict[str, object]:
         return {}
 
 
-def _destination(typed: Typed) -> "Destination | SturdisError":
+def _destination(opts: Typed) -> "Destination | SturdisError":
     """Return the destination for a full restore, or the error that prevents one."""
     from sturdis.data.archive import segments
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.restore import run
 
     try:
-        segments.chains(open_store(typed.store))
-        return run.destination(typed.target())
+        segments.chains(open_store(opts.store))
+        return run.destination(opts.target())
     except SturdisError as error:
         if error.code not in _ONLY_QUEUES:
             raise
         return error
 
 
-def _listing(output: Output, typed: Typed, obstacle: SturdisError | None) -> "Listing":
+def _listing(output: Output, opts: Typed, original_error: SturdisError | None) -> "Listing":
     """Find the losses, falling back to the original error if they cannot be listed."""
     from sturdis.access.reach.server import at_address
     from sturdis.cli.restore.losses import Listing
@@ -288,20 +288,20 @@ def _listing(output: Output, typed: Typed, obstacle: SturdisError | None) -> "Li
     from sturdis.data.archive.kinds import open_backup
 
     try:
-        server = at_address(typed.target())
+        server = at_address(opts.target())
         with spinner("Looking for lost jobs"):
-            status = open_backup(typed.store).status(
-                server, Advice.of(typed.store, server), "restore"
+            status = open_backup(opts.store).status(
+                server, Advice.from_server(opts.store, server), "restore"
             )
     except SturdisError as error:
-        if obstacle is None or obstacle.code == "archive.foreign":
+        if original_error is None or original_error.code == "archive.foreign":
             raise
         output.warning(f"cannot list the losses: {error.what}")
-        raise obstacle from error
-    return Listing(status, typed.repeated())
+        raise original_error from error
+    return Listing(status, opts.to_rerun_args())
 
 
-def _resolve(output: Output, typed: Typed, wanted: "Wanted") -> "Resolved":
+def _resolve(output: Output, opts: Typed, requested_point: "Wanted") -> "Resolved":
     """Resolve the restore point for a full restore."""
     from msgspec.structs import replace
 
@@ -310,16 +310,16 @@ def _resolve(output: Output, typed: Typed, wanted: "Wanted") -> "Resolved":
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.restore import points, run
 
-    store = open_store(typed.store)
+    store = open_store(opts.store)
     chains = segments.chains(store)
-    points.refuse_time_of_day(store, chains, typed.moment)
-    deleted_jobs = run.flush_check(typed.store, typed.server, show_copying)
+    points.refuse_time_of_day(store, chains, opts.moment)
+    deleted_jobs = run.flush_check(opts.store, opts.server, show_copying)
     try:
         resolved = points.resolve(
-            store, chains, wanted, (), show_copying, deleted_jobs=deleted_jobs
+            store, chains, requested_point, (), show_copying, deleted_jobs=deleted_jobs
         )
     except points.AmbiguousError as error:
-        resolved = point.ask_which(output, error, yes=typed.yes)
+        resolved = point.ask_which(output, error, yes=opts.yes)
     point.name_other_flushes(output, resolved)
     if resolved.doubt:
         output.warning(resolved.doubt)
@@ -333,15 +333,15 @@ def _resolve(output: Output, typed: Typed, wanted: "Wanted") -> "Resolved":
     return resolved
 
 
-def _require_destination(typed: Typed) -> None:
-    if typed.replace and not typed.is_server:
+def _require_destination(opts: Typed) -> None:
+    if opts.replace and not opts.is_server:
         raise UsageError(
             "usage",
             "--replace requires a running server",
             why="existing files in a directory are never replaced",
             do="add --into redis://HOST:PORT, or remove --replace",
         )
-    if typed.place is None and not typed.dry_run:
+    if opts.place is None and not opts.dry_run:
         raise UsageError(
             "usage",
             "no destination was given",
@@ -349,39 +349,39 @@ def _require_destination(typed: Typed) -> None:
             do="add --into DIR or --into redis://HOST:PORT. To see what would be restored, add "
             "--dry-run",
         )
-    if typed.place is not None and not typed.is_server:
-        refuse_addresses([typed.place])
+    if opts.place is not None and not opts.is_server:
+        refuse_addresses([opts.place])
 
 
-def _restore_all(output: Output, typed: Typed, wanted: "Wanted") -> int:
+def _restore_all(output: Output, opts: Typed, requested_point: "Wanted") -> int:
     from sturdis.cli.restore import point
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.archive.stream.damage import recording_damage
     from sturdis.data.restore import run
 
-    if typed.is_server and not typed.replace:
-        with _staged(output, typed, wanted) as (_restored, _resolved, finish):
+    if opts.is_server and not opts.replace:
+        with _staged(output, opts, requested_point) as (_restored, _resolved, finish):
             return finish()
-    with recording_damage(open_store(typed.store)):
-        resolved = _resolve(output, typed, wanted)
-        request = run.RestoreRequest(typed.store, resolved.point, typed.server, typed.pause)
+    with recording_damage(open_store(opts.store)):
+        resolved = _resolve(output, opts, requested_point)
+        request = run.RestoreRequest(opts.store, resolved.point, opts.server, opts.pause)
 
         def describe(planned: "Restored") -> str:
-            return point.text(planned, typed.store, resolved)
+            return point.text(planned, opts.store, resolved)
 
-        if typed.replace:
-            choices = {"yes": typed.yes, "dry_run": typed.dry_run}
-            restore_replace.run(output, request, typed.target(), describe, **choices)
-        elif typed.dry_run or typed.place is None:
-            _print(output, typed, run.look(request, show_copying), resolved)
+        if opts.replace:
+            choices = {"yes": opts.yes, "dry_run": opts.dry_run}
+            restore_replace.run(output, request, opts.target(), describe, **choices)
+        elif opts.dry_run or opts.place is None:
+            _print(output, opts, run.look(request, show_copying), resolved)
         else:
-            _print(output, typed, run.restore(request, Path(typed.place), show_copying), resolved)
+            _print(output, opts, run.restore(request, Path(opts.place), show_copying), resolved)
     return OK
 
 
 @contextmanager
 def _staged(
-    output: Output, typed: Typed, wanted: "Wanted", into: "Destination | None" = None
+    output: Output, opts: Typed, requested_point: "Wanted", destination: "Destination | None" = None
 ) -> Iterator[tuple["Restored", "Resolved", Callable[[], int]]]:
     """Stage a full restore without writing to the destination.
 
@@ -393,47 +393,49 @@ def _staged(
     from sturdis.data.restore import run
 
     def finish() -> int:
-        if not typed.dry_run:
-            output.text(point.text(restored, typed.store, resolved) + "\n", err=True)
-            place = ("--into", str(typed.place))
-            again = PLAIN.sturdis("restore", typed.store, "--to", typed.moment, *place, "--yes")
-            do = f"to restore without being asked, run:\n  {again}"
+        if not opts.dry_run:
+            output.text(point.text(restored, opts.store, resolved) + "\n", err=True)
+            into_args = ("--into", str(opts.place))
+            rerun_command = PLAIN.sturdis(
+                "restore", opts.store, "--to", opts.moment, *into_args, "--yes"
+            )
+            advice = f"to restore without being asked, run:\n  {rerun_command}"
             cli_output.ask(
-                "Restore this data?", yes=typed.yes, refused="nothing was written", do=do
+                "Restore this data?", yes=opts.yes, refused="nothing was written", do=advice
             )
             write()
-        _print(output, typed, restored, resolved)
+        _print(output, opts, restored, resolved)
         return OK
 
-    with recording_damage(open_store(typed.store)):
-        resolved = _resolve(output, typed, wanted)
-        request = run.RestoreRequest(typed.store, resolved.point, typed.server, typed.pause)
-        into = into or run.destination(typed.target())
-        with run.staged(request, into, show_copying) as (restored, write):
+    with recording_damage(open_store(opts.store)):
+        resolved = _resolve(output, opts, requested_point)
+        request = run.RestoreRequest(opts.store, resolved.point, opts.server, opts.pause)
+        destination = destination or run.destination(opts.target())
+        with run.staged(request, destination, show_copying) as (restored, write):
             yield restored, resolved, finish
 
 
-def _point_values(typed: Typed, restored: "Restored", resolved: "Resolved") -> dict[str, object]:
+def _point_values(opts: Typed, restored: "Restored", resolved: "Resolved") -> dict[str, object]:
     from msgspec.structs import replace
 
     from sturdis.cli.restore import point
 
-    written = replace(restored, place="") if typed.dry_run else restored
-    return point.values(written, resolved, typed.store, is_server=typed.is_server)
+    result = replace(restored, place="") if opts.dry_run else restored
+    return point.values(result, resolved, opts.store, is_server=opts.is_server)
 
 
-def _print(output: Output, typed: Typed, restored: "Restored", resolved: "Resolved") -> None:
+def _print(output: Output, opts: Typed, restored: "Restored", resolved: "Resolved") -> None:
     from sturdis.cli.restore import point
 
     if output.json:
-        output.value(_point_values(typed, restored, resolved))
+        output.print_json(_point_values(opts, restored, resolved))
         return
-    if typed.dry_run:
-        text = screen.sections(point.text(restored, typed.store, resolved), screen.DRY_RUN)
-    elif typed.is_server:  # the plan was already printed before the prompt
-        text = point.result_text(restored, typed.server)
+    if opts.dry_run:
+        text = screen.sections(point.text(restored, opts.store, resolved), screen.DRY_RUN)
+    elif opts.is_server:  # the plan was already printed before the prompt
+        text = point.result_text(restored, opts.server)
     else:
         text = point.result_text(
-            restored, typed.server, point.details(restored, typed.store, resolved)
+            restored, opts.server, point.details(restored, opts.store, resolved)
         )
     output.text(text)

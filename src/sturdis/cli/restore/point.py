@@ -33,14 +33,14 @@ def values(
     restored: Restored, resolved: Resolved, store: str, *, is_server: bool
 ) -> dict[str, object]:
     """Convert a restore point to a JSON-serializable dict."""
-    accident = resolved.accident and resolved.accident.values()
+    bulk_deletion = resolved.accident and resolved.accident.values()
     other_flushes = [
         flush.event.values() | {"deleted_jobs": flush.deleted_jobs}
         for flush in resolved.other_flushes
     ]
     return {
         **msgspec.to_builtins(replace(restored, gaps=resolved.gaps)),
-        **msgspec.to_builtins({"accident": accident, "earlier": resolved.earlier}),
+        **msgspec.to_builtins({"accident": bulk_deletion, "earlier": resolved.earlier}),
         "target": restored.place if is_server and restored.place else None,
         "other_flushes": other_flushes,
         "doubt": resolved.doubt,
@@ -51,17 +51,17 @@ def values(
 def text(restored: Restored, store: str, resolved: Resolved) -> str:
     """Return the plan of a full restore."""
     headline = screen.headline(f"{_content(restored)} will be restored")
-    paused = "All queues will be paused, because jobs that have finished since would run again."
-    purpose = f"{paused} To resume them later, run:"
-    paused = (
+    pause_note = "All queues will be paused, because jobs that have finished since would run again."
+    purpose = f"{pause_note} To resume them later, run:"
+    pause_note = (
         screen.suggestion(purpose, _resume(restored))
         if restored.place
-        else screen.paragraph(paused)
+        else screen.paragraph(pause_note)
     )
     return screen.sections(
         headline,
         details(restored, store, resolved),
-        paused if restored.paused and restored.jobs else "",
+        pause_note if restored.paused and restored.jobs else "",
     )
 
 
@@ -69,8 +69,8 @@ def result_text(restored: Restored, program: str | None, *parts: str) -> str:
     """Return the result of a full restore, with `parts` before the next steps."""
     steps = []
     if "://" not in restored.place:
-        named = () if restored.server else ("--server", program or "PATH")
-        start = PLAIN.sturdis("up", "--data", restored.place, *named)
+        server_args = () if restored.server else ("--server", program or "PATH")
+        start = PLAIN.sturdis("up", "--data", restored.place, *server_args)
         steps.append(screen.suggestion("Start a server with this data:", start))
     headline = screen.headline(f"Restored {_content(restored)}", "green")
     return screen.sections(headline, *parts, screen.lines(*steps, resume_text(restored)))
@@ -97,8 +97,10 @@ def _content(restored: Restored) -> str:
 def details(restored: Restored, store: str, resolved: Resolved) -> str:
     """Format a restore point, its queues, and notes on any data it lacks."""
     latest = " (the latest)" if restored.is_latest else ""
-    wanted = resolved.point
-    requested = times.shown(wanted.time_ms) if isinstance(wanted, plan.AtTime) else ""
+    requested_point = resolved.point
+    requested = (
+        times.shown(requested_point.time_ms) if isinstance(requested_point, plan.AtTime) else ""
+    )
     fields = (
         ("Restore point", f"{times.shown(restored.time_ms)}{latest}"),
         ("Position", restored.position),
@@ -117,8 +119,8 @@ def details(restored: Restored, store: str, resolved: Resolved) -> str:
 
 def _limits(restored: Restored, resolved: Resolved) -> Iterator[str]:
     if restored.unfinished_ms:
-        begun = shown_time(restored.unfinished_ms)
-        yield f"Later writes are missing, because the snapshot from {begun} is incomplete."
+        started_at = shown_time(restored.unfinished_ms)
+        yield f"Later writes are missing, because the snapshot from {started_at} is incomplete."
     for gap in resolved.gaps[:SHOWN_GAPS]:
         since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
         keys = "" if gap.keys is None else f" The server then had {units.counted(gap.keys, 'key')}."
@@ -145,7 +147,7 @@ def ask_which(output: Output, error: AmbiguousError, *, yes: bool) -> Resolved:
     )
     headline = screen.headline(f"{len(error.choices):,} bulk deletions match{last}")
     table = screen.table(("#", "time", "deletion"), rows, right={"#"})
-    output.aside(screen.sections(headline, table) + "\n")
+    output.info(screen.sections(headline, table) + "\n")
     number: int = cli_output.prompt(
         "Restore to just before which?", type=click.IntRange(1, len(choices))
     )
@@ -169,8 +171,8 @@ def name_other_flushes(output: Output, resolved: Resolved) -> None:
             f"because {effect}",
             do=f"to restore the point before it, pass --to {flush.event.position}",
         )
-    if more := len(others[:-SHOWN_FLUSHES]):
+    if hidden_count := len(others[:-SHOWN_FLUSHES]):
         output.warning(
-            f"not chosen: {units.counted(more, 'more flush', 'more flushes')}. To list all, run "
+            f"not chosen: {units.counted(hidden_count, 'more flush', 'more flushes')}. To list all, run "
             f"`{sturdis()} archive log --accidents`."
         )

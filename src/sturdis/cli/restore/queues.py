@@ -83,9 +83,9 @@ def recover_queues(
     yes: bool,
 ) -> int:
     """Run `recover`, print its result, and return the exit status."""
-    done, _affected = recover(output, source, request, server, dry_run=dry_run, yes=yes)
-    output.answer(done.values, done.text)
-    return done.status
+    result, _affected = recover(output, source, request, server, dry_run=dry_run, yes=yes)
+    output.print_result(result.values, result.text)
+    return result.status
 
 
 def recover(
@@ -113,18 +113,18 @@ def recover(
         path = folder / "lost.jsonl"
         with _advising_other_databases(find_left_out):
             recovery = _find(source, request, server, path)
-        left_out = find_left_out(recovery.exported_queues)
-        origin = origin_of(source, recovery, request.store, server, left_out, loss=loss)
+        excluded_losses = find_left_out(recovery.exported_queues)
+        origin = origin_of(source, recovery, request.store, server, excluded_losses, loss=loss)
         # --to TIME covers all later bulk deletions, and an undecrypted part of the backup may hide
         # one.
         status = UNDETERMINED if recovery.unopened and recovery.since_ms is not None else OK
         if recovery.outcomes and server:
-            done = restore_jobs.perform(output, server, path, origin, choices)
+            result = restore_jobs.perform(output, server, path, origin, choices)
             affected = set[Queue]() if dry_run else _with_parents(recovery.outcomes, path)
             is_racing = not dry_run and any(queue.has_lost_counter for queue in recovery.outcomes)
-            return dataclasses.replace(done, status=status, needs_second_pass=is_racing), affected
+            return dataclasses.replace(result, status=status, needs_second_pass=is_racing), affected
         saved = export_reader.read(path) if recovery.outcomes else export_reader.Saved()
-    names = _searched(request.queues, server.address.db if server and left_out else None)
+    names = _searched(request.queues, server.address.db if server and excluded_losses else None)
     if not recovery.outcomes:
         what = f"cannot tell whether anything was deleted from {names}, so nothing was restored"
         if recovery.unopened:
@@ -134,11 +134,11 @@ def recover(
     values = {"target": server and server.name, "dry_run": dry_run, **origin.values}
     values |= restore_jobs.plan_values(plan, origin)
     if recovery.outcomes:
-        unseen = "To see which of these jobs the server has, and which IDs are in use, add --into."
-        text = screen.lines(restore_jobs.plan_text(plan, origin), screen.paragraph(unseen))
+        hint = "To see which of these jobs the server has, and which IDs are in use, add --into."
+        text = screen.lines(restore_jobs.plan_text(plan, origin), screen.paragraph(hint))
     else:
-        nothing = screen.headline(f"Nothing was deleted from {names} {source.extent}")
-        text = screen.lines(nothing, restore_jobs.notes_text((*origin.heading, *origin.notes)))
+        headline = screen.headline(f"Nothing was deleted from {names} {source.extent}")
+        text = screen.lines(headline, restore_jobs.notes_text((*origin.heading, *origin.notes)))
     return restore_jobs.Done(status, values, text), {*(loss.queues if loss else request.queues)}
 
 
@@ -197,20 +197,22 @@ def origin_of(
     loss: Loss | None = None,
 ) -> restore_jobs.Origin:
     """Return the headings, notes and JSON fields that the backup adds to a restore's output."""
-    paused = [str(outcome.queue) for outcome in found.outcomes if outcome.pause_as]
-    closing = []
-    if paused and server:
+    paused_queues = [str(outcome.queue) for outcome in found.outcomes if outcome.pause_as]
+    closing_notes = []
+    if paused_queues and server:
         resume = server.commands.sturdis("queues resume", "--restored")
-        closing.append(
-            f"Paused {units.listed(paused, SHOWN)}. To let workers continue, run:\n  {resume}"
+        closing_notes.append(
+            f"Paused {units.listed(paused_queues, SHOWN)}. To let workers continue, run:\n  {resume}"
         )
     missing = [*_unwritable_lines(found, store), *_left_out_lines(left_out)]
     if missing:
-        closing.append("Some lost jobs were not restored. The plan above shows how to get them.")
-    values = {"store": store, "other_databases": [part.values() for part in left_out]}
+        closing_notes.append(
+            "Some lost jobs were not restored. The plan above shows how to get them."
+        )
+    values = {"store": store, "other_databases": [part.to_dict() for part in left_out]}
     causes = [*source.causes(found)]
     # The list of losses shows what else is missing. The other deletions may have been restored.
-    limits = _limits(replace(found, others=()) if loss else found)
+    caveats = _limits(replace(found, others=()) if loss else found)
     if loss:
         cause = loss.cause if loss.kind else "unknown cause"
         causes = [f"Loss {loss.short_id}: {cause} at {loss_screen.utc(loss.time_ms)} UTC."]
@@ -219,10 +221,10 @@ def origin_of(
         outcomes=found.outcomes,
         listed=loss.jobs if loss else None,
         values=values | _values(found) | source.values(found),
-        notes=[*fate_lines(found.outcomes), *limits, *missing, f"Backup: {store}"],
+        notes=[*fate_lines(found.outcomes), *caveats, *missing, f"Backup: {store}"],
         prepare=partial(pauses.pause, outcomes=found.outcomes),
         conclude=partial(note_restored, outcomes=found.outcomes),
-        closing=closing,
+        closing=closing_notes,
         skipped=_back_already(found),
         again=any(outcome.has_repeats for outcome in found.outcomes),
     )
@@ -230,9 +232,9 @@ def origin_of(
 
 def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
     """Yield notes about jobs and schedulers that are skipped or restored differently."""
-    for fate, note in _FATES.items():
-        if number := sum(outcome.jobs[fate] for outcome in outcomes):
-            ids = _ids(outcomes, [outcome.examples.get(fate, ()) for outcome in outcomes])
+    for category, note in _FATES.items():
+        if number := sum(outcome.jobs[category] for outcome in outcomes):
+            ids = _ids(outcomes, [outcome.examples.get(category, ()) for outcome in outcomes])
             yield note.format(units.counted(number, "job") + ids)
     names = [outcome.removed_schedulers for outcome in outcomes]
     if number := sum(map(len, names)):
@@ -243,38 +245,38 @@ def _limits(recovery: Found) -> Iterator[str]:
     """Yield caveats about unknown outcomes, queues to pause and unrestored deletions."""
     if recovery.unopened:
         yield f"Unknown: {recovery.unopened}"
-    doubtful = [outcome for outcome in recovery.outcomes if outcome.jobs["unknown"]]
-    for outcome in doubtful[:SHOWN]:
+    uncertain_outcomes = [outcome for outcome in recovery.outcomes if outcome.jobs["unknown"]]
+    for outcome in uncertain_outcomes[:SHOWN]:
         why = "were deleted with it" if outcome.was_deleted else "have a gap"
         jobs = units.counted(outcome.jobs["unknown"], "job")
         ids = _ids([outcome], [outcome.examples.get("unknown", ())])
         yield (
-            f"{jobs}{ids} in {outcome.queue.short} may have run already: the queue's events {why}."
+            f"{jobs}{ids} in {outcome.queue.short_name} may have run already: the queue's events {why}."
         )
-    if more := len(doubtful[SHOWN:]):
-        yield f"The same applies to {units.counted(more, 'more queue')}. Use --json to list all."
-    if doubtful:
+    if hidden_count := len(uncertain_outcomes[SHOWN:]):
+        yield f"The same applies to {units.counted(hidden_count, 'more queue')}. Use --json to list all."
+    if uncertain_outcomes:
         yield "Any of these jobs that did run will run again."
     if number := sum(outcome.deduplicated for outcome in recovery.outcomes):
         jobs = units.counted(number, "deduplicated job")
         yield f"It is unknown whether the application has since added and run {jobs} again."
-    if paused := [str(outcome.queue) for outcome in recovery.outcomes if outcome.pause_as]:
-        queues = units.listed(paused, SHOWN)
+    if paused_queues := [str(outcome.queue) for outcome in recovery.outcomes if outcome.pause_as]:
+        queues = units.listed(paused_queues, SHOWN)
         yield f"Pausing {queues} until you resume. To prevent that, add --no-pause."
     for other in recovery.others[:SHOWN]:
         yield f"Not restored: {other.what} at {times.shown(other.time_ms)}. See --to {other.point}"
-    if more := len(recovery.others[SHOWN:]):
-        yield f"Not restored: {units.counted(more, 'more bulk deletion')}. Use --json to list all."
+    if hidden_count := len(recovery.others[SHOWN:]):
+        yield f"Not restored: {units.counted(hidden_count, 'more bulk deletion')}. Use --json to list all."
 
 
-def _left_out_lines(left_out: Sequence[LeftOut]) -> Iterator[str]:
-    for part in left_out[:SHOWN]:
+def _left_out_lines(excluded_losses: Sequence[LeftOut]) -> Iterator[str]:
+    for part in excluded_losses[:SHOWN]:
         yield (
             f"Not restored: {part}, because the address selects another database. To restore them:"
         )
         yield f"  {part.command}"
-    if more := len(left_out[SHOWN:]):
-        losses = units.counted(more, "more loss", "more losses")
+    if hidden_count := len(excluded_losses[SHOWN:]):
+        losses = units.counted(hidden_count, "more loss", "more losses")
         yield f"Not restored: {losses} in other databases. Use --json to list all."
 
 
@@ -284,8 +286,8 @@ def _unwritable_lines(recovery: Found, store: str) -> Iterator[str]:
         return
     jobs = f"{units.counted(sum(map(len, ids)), 'Bull job')}{_ids(recovery.outcomes, ids)}"
     yield f"Cannot restore {jobs} into a queue, because the IDs collide with BullMQ's key names."
-    accidents = [event for event in recovery.events if event.kind != "remove"] or recovery.events
-    point = accidents[0].position if len(accidents) == 1 else "TIME"
+    deletions = [event for event in recovery.events if event.kind != "remove"] or recovery.events
+    point = deletions[0].position if len(deletions) == 1 else "TIME"
     yield "A full restore brings them back:"
     yield f"  {PLAIN.sturdis('restore', store, '--to', point, '--into', 'DIR')}"
     yield f"Until you acknowledge the loss, `{sturdis()} archive status` keeps reporting it."
@@ -297,7 +299,7 @@ def _back_already(recovery: Found) -> int:
 
 def _ids(outcomes: Sequence[Outcome], by_queue: Sequence[Sequence[str]]) -> str:
     ids = [
-        units.printable(job if len(outcomes) == 1 else f"{outcome.queue.short} {job}")
+        units.printable(job if len(outcomes) == 1 else f"{outcome.queue.short_name} {job}")
         for outcome, jobs in zip(outcomes, by_queue, strict=True)
         for job in jobs
     ]
@@ -305,20 +307,20 @@ def _ids(outcomes: Sequence[Outcome], by_queue: Sequence[Sequence[str]]) -> str:
 
 
 def _values(recovery: Found) -> dict[str, object]:
-    def listed(ids: Callable[[Outcome], Sequence[str]]) -> list[dict[str, object]]:
+    def serialize_ids(ids: Callable[[Outcome], Sequence[str]]) -> list[dict[str, object]]:
         return [
             queue_values(outcome.queue) | {"id": job}
             for outcome in recovery.outcomes
             for job in ids(outcome)
         ]
 
-    def examples(fate: str) -> list[dict[str, object]]:
-        return listed(lambda outcome: outcome.examples.get(fate, ()))
+    def serialize_examples(category: str) -> list[dict[str, object]]:
+        return serialize_ids(lambda outcome: outcome.examples.get(category, ()))
 
-    values: dict[str, object] = {fate: examples(fate) for fate in NAMED}
-    values["may_have_run"] = examples("unknown")
-    values["removed_schedulers"] = listed(lambda outcome: outcome.removed_schedulers)
-    values["unwritable"] = listed(lambda outcome: outcome.unwritable)
+    values: dict[str, object] = {category: serialize_examples(category) for category in NAMED}
+    values["may_have_run"] = serialize_examples("unknown")
+    values["removed_schedulers"] = serialize_ids(lambda outcome: outcome.removed_schedulers)
+    values["unwritable"] = serialize_ids(lambda outcome: outcome.unwritable)
     values["unopened_until_ms"] = recovery.unopened and recovery.unopened.until_ms
     values["back_already"] = _back_already(recovery)
     values["other_accidents"] = [

@@ -44,56 +44,58 @@ class Recovery:
     """Runs the queue restores for one command, then checks for stuck jobs."""
 
     def __init__(self, output: Output, typed: Typed) -> None:
-        self._output, self._typed = output, typed
+        self._output, self._opts = output, typed
         self._backup = open_backup(typed.store)
         self._source = source_of(self._backup, typed.store)
-        self._refuse_other_options()
+        self._validate_options()
         self._server = _live_server(typed, is_needed=self._source.needs_server or not typed.dry_run)
         policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
         options = Options(policy, typed.pause, typed.release or 0, typed.again)
         self._request = Request(typed.store, (), plan.Latest(), options, typed.only, typed.server)
-        self._touched: dict[str, tuple[Reached, set[Queue]]] = {}
+        self._affected_queues: dict[str, tuple[Reached, set[Queue]]] = {}
         """The queues to check, by the address through which they were restored."""
 
-    def of_queues(self, wanted: plan.Wanted) -> int:
+    def restore_queues(self, wanted: plan.Wanted) -> int:
         """Restore the queues selected by `--queue` or `--all-queues` and return the exit code."""
-        output, typed, source = self._output, self._typed, self._source
+        output, opts, source = self._output, self._opts, self._source
         request = replace(self._request, wanted=wanted)
-        with self._restoring():
-            request = source.prepare(request, typed.moment, self._server, output.warning)
+        with self._restore_context():
+            request = source.prepare(request, opts.moment, self._server, output.warning)
             point.warn_of_future(output, wanted, "nothing was deleted after it")
-            if typed.queue:
-                names = source.look_up(typed.queue, typed.server, show_copying)
+            if opts.queue:
+                names = source.look_up(opts.queue, opts.server, show_copying)
                 request = replace(request, queues=names)
             try:
-                done = self._recover(request, self._server)
+                result = self._recover(request, self._server)
             except points.AmbiguousError as error:
-                chosen = point.ask_which(output, error, yes=typed.yes)
-                done = self._recover(replace(request, wanted=chosen.point, only=True), self._server)
-        self._finish(done.values)
-        return done.status
+                selection = point.ask_which(output, error, yes=opts.yes)
+                result = self._recover(
+                    replace(request, wanted=selection.point, only=True), self._server
+                )
+        self._finish(result.values)
+        return result.status
 
-    def of_typed_losses(self) -> int:
+    def restore_requested_losses(self) -> int:
         """Restore the losses that `--loss` selects, and return the exit code."""
-        typed, server = self._typed, self._server
-        advice = Advice.of(typed.store, server) if server else Advice(typed.store)
+        opts, server = self._opts, self._server
+        advice = Advice.from_server(opts.store, server) if server else Advice(opts.store)
         with spinner("Looking for lost jobs"):
             status = self._backup.status(server, advice)
             # The search for deletions that raise no alert is slow, and stops at any damaged file.
-            ids = (name for name in typed.loss if name != by_loss.ALL)
-            listed = [*status.losses, *filter(None, [status.suspected])]
-            if not all(any(loss.has_id(name) for loss in listed) for name in ids):
+            ids = (name for name in opts.loss if name != by_loss.ALL)
+            known_losses = [*status.losses, *filter(None, [status.suspected])]
+            if not all(any(loss.has_id(name) for loss in known_losses) for name in ids):
                 status = self._backup.status(server, advice, "restore")
-        if losses := by_loss.selected(status, typed.loss):
-            return self.of_losses(losses, in_all_databases=False)
+        if losses := by_loss.selected(status, opts.loss):
+            return self.restore_losses(losses, in_all_databases=False)
         if self._output.json:
             problems = [str(fault) for fault in status.faults]
-            self._output.value(self._values([]) | {"stuck": [], "problems": problems})
+            self._output.print_json(self._results_to_dict([]) | {"stuck": [], "problems": problems})
         else:
-            self._output.text(self._nothing_lost(status))
+            self._output.text(self._format_no_losses(status))
         return OK
 
-    def of_losses(self, losses: Sequence[Loss], *, in_all_databases: bool = True) -> int:
+    def restore_losses(self, losses: Sequence[Loss], *, in_all_databases: bool = True) -> int:
         """Confirm and restore each loss in turn, and return the exit code.
 
         `in_all_databases` overrides a database in the address, for losses chosen from a list.
@@ -103,11 +105,11 @@ class Recovery:
         # first.
         for number, loss in enumerate(sorted(losses, key=lambda loss: -loss.time_ms)):
             if number and not self._output.json:
-                self._output.aside("")
+                self._output.info("")
             try:
-                for done in self._of_loss(loss, in_all_databases=in_all_databases):
-                    status = max(status, done.status)
-                    results.append({"loss": loss.short_id, **done.values})
+                for result in self._restore_loss(loss, in_all_databases=in_all_databases):
+                    status = max(status, result.status)
+                    results.append({"loss": loss.short_id, **result.values})
             except CancelledError as error:
                 if self._output.json:
                     return self._fail(error, results)
@@ -115,137 +117,137 @@ class Recovery:
                 status = max(status, USAGE)
             except SturdisError as error:
                 return self._fail(error, results)
-        self._finish(self._values(results))
+        self._finish(self._results_to_dict(results))
         return status
 
-    def _of_loss(self, loss: Loss, *, in_all_databases: bool) -> Iterator[Done]:
+    def _restore_loss(self, loss: Loss, *, in_all_databases: bool) -> Iterator[Done]:
         server, databases = self._server, {queue.db or 0 for queue in loss.queues}
         if server and in_all_databases and databases != {server.address.db}:
             server = server.without_db()
-        with self._restoring():
+        with self._restore_context():
             request = by_loss.request_for(loss, self._request)
             request = self._source.prepare(request, loss.point, server, self._output.warning)
-            done = self._recover(request, server, loss)
-            yield done
-            if done.needs_second_pass:
-                self._output.aside(screen.sections("", screen.paragraph(SEARCHING_AGAIN)))
+            result = self._recover(request, server, loss)
+            yield result
+            if result.needs_second_pass:
+                self._output.info(screen.sections("", screen.paragraph(SEARCHING_AGAIN)))
                 request = self._source.prepare(request, loss.point, server, self._output.warning)
-                second = self._recover(request, server, replace(loss, jobs=None))
-                if second.values["jobs"]:
-                    yield second
+                second_result = self._recover(request, server, replace(loss, jobs=None))
+                if second_result.values["jobs"]:
+                    yield second_result
 
     def _recover(self, request: Request, server: Reached | None, loss: Loss | None = None) -> Done:
-        output, typed = self._output, self._typed
+        output, opts = self._output, self._opts
         find_left_out = partial(left_out, self._backup, request, server, output.warning)
-        done, affected = queues.recover(
-            output, self._source, request, server, dry_run=typed.dry_run, yes=typed.yes,
+        result, affected = queues.recover(
+            output, self._source, request, server, dry_run=opts.dry_run, yes=opts.yes,
             find_left_out=find_left_out, loss=loss,
         )  # fmt: skip
         if not output.json:
-            output.text(done.text)
-        if server and not typed.dry_run:
-            self._touched.setdefault(server.name, (server, set()))[1].update(affected)
-        return done
+            output.text(result.text)
+        if server and not opts.dry_run:
+            self._affected_queues.setdefault(server.name, (server, set()))[1].update(affected)
+        return result
 
     @contextmanager
-    def _restoring(self) -> Iterator[None]:
+    def _restore_context(self) -> Iterator[None]:
         try:
             with self._backup.recording_damage():
                 yield
         except KeyboardInterrupt:
-            if not self._typed.again:
-                self._output.aside("It is safe to run this again. No job is restored twice.")
+            if not self._opts.again:
+                self._output.info("It is safe to run this again. No job is restored twice.")
             raise
 
-    def _values(self, results: Sequence[dict[str, object]]) -> dict[str, object]:
+    def _results_to_dict(self, results: Sequence[dict[str, object]]) -> dict[str, object]:
         """Build the JSON output for `--loss`, adding the `--queue` fields for a single loss."""
-        typed, server = self._typed, self._server
-        values = {"target": server and server.name, "dry_run": typed.dry_run, "store": typed.store}
+        opts, server = self._opts, self._server
+        values = {"target": server and server.name, "dry_run": opts.dry_run, "store": opts.store}
         totals = {
             name: sum(number for result in results if isinstance(number := result.get(name), int))
             for name in ("jobs", "unfinished_jobs", "schedulers")
         }
-        single = results[0] if len(results) == 1 else {}
-        return {**values, **totals, **single, "losses": results}
+        single_result = results[0] if len(results) == 1 else {}
+        return {**values, **totals, **single_result, "losses": results}
 
     def _fail(self, error: SturdisError, results: Sequence[dict[str, object]]) -> int:
         """Report an error along with any losses that were restored before it occurred."""
         if not results:
             raise error
-        self._output.error(error, {"losses": results, **self._check()})
+        self._output.error(error, {"losses": results, **self._report_stuck_jobs()})
         return error.exit_status
 
     def _finish(self, values: dict[str, object]) -> None:
-        checked = self._check()
+        check_result = self._report_stuck_jobs()
         if self._output.json:
-            self._output.value(values | checked)
+            self._output.print_json(values | check_result)
 
-    def _check(self) -> dict[str, object]:
+    def _report_stuck_jobs(self) -> dict[str, object]:
         """Report the parents and schedulers that can never run, and return the JSON fields."""
         output, stuck, gaps = self._output, list[dict[str, object]](), list[str]()
-        for server, affected in self._touched.values():
-            checked = self._checked(server, affected)
-            stuck += map(loss_screen.stuck_values, checked.stuck)
-            gaps += checked.gaps
-            if checked.stuck and not output.json:
-                problems = blocked.described(checked.stuck, server.commands)
+        for server, affected in self._affected_queues.values():
+            check_result = self._find_stuck_jobs(server, affected)
+            stuck += map(loss_screen.stuck_values, check_result.stuck)
+            gaps += check_result.gaps
+            if check_result.stuck and not output.json:
+                problems = blocked.described(check_result.stuck, server.commands)
                 output.text("\n" + loss_screen.stuck_text(problems))
         for gap in gaps:
             output.warning("it is unknown whether all parents and schedulers can run", why=gap)
         return {"stuck": stuck, "stuck_unknown": gaps}
 
-    def _checked(self, server: Reached, affected: "set[Queue]") -> blocked.Checked:
-        checked = None
+    def _find_stuck_jobs(self, server: Reached, affected: "set[Queue]") -> blocked.Checked:
+        check_result = None
         try:
-            with spinner("Checking the restored queues"), server.link() as link:
-                checked = blocked.check(link, affected)
-                blocked.record(self._backup.store, link, checked)
+            with spinner("Checking the restored queues"), server.link() as conn:
+                check_result = blocked.check(conn, affected)
+                blocked.record(self._backup.store, conn, check_result)
         except SturdisError as error:
-            if checked is None:
+            if check_result is None:
                 return blocked.Checked(gaps=[f"{error.what}: {error.why}"])
             self._output.warning(
                 "cannot record the check of the queues, so `archive status` will not report it",
                 why=f"{error.what}: {error.why}",
             )
-        return checked
+        return check_result
 
-    def _nothing_lost(self, status: Status) -> str:
-        listing = Listing(status, self._typed.repeated())
+    def _format_no_losses(self, status: Status) -> str:
+        listing = Listing(status, self._opts.to_rerun_args())
         uncertain = [*status.losses, *filter(None, [status.suspected])]
         return screen.sections(
             screen.headline("No losses to restore"),
-            listing.uncertain_text(uncertain),
-            listing.warnings(),
+            listing.format_uncertain_losses(uncertain),
+            listing.format_warnings(),
         )
 
-    def _refuse_other_options(self) -> None:
-        typed = self._typed
-        for option, value in (("--again", typed.again), ("--server", typed.server)):
+    def _validate_options(self) -> None:
+        opts = self._opts
+        for option, value in (("--again", opts.again), ("--server", opts.server)):
             if value and (why := self._source.unused_options.get(option)):
-                do = f"remove {option}"
-                raise UsageError("usage", f"{option} would have no effect", why=why, do=do)
-        option = "--all-queues" if typed.all_queues else "--queue"
-        others = {
-            "--queue": typed.all_queues and typed.queue,
-            "a directory": typed.place is not None and not typed.is_server,
-            "--replace": typed.replace,
+                advice = f"remove {option}"
+                raise UsageError("usage", f"{option} would have no effect", why=why, do=advice)
+        option = "--all-queues" if opts.all_queues else "--queue"
+        conflicts = {
+            "--queue": opts.all_queues and opts.queue,
+            "a directory": opts.place is not None and not opts.is_server,
+            "--replace": opts.replace,
         }
-        for other in (other for other, is_typed in others.items() if is_typed):
-            chosen = option if typed.all_queues else "--queue QUEUE"
+        for other in (other for other, is_set in conflicts.items() if is_set):
+            selection = option if opts.all_queues else "--queue QUEUE"
             raise UsageError(
                 "usage",
                 f"{option} cannot be combined with {other}",
                 why="this option restores lost jobs into a running server, while its workers keep "
                 "running",
                 do="pass the server with --into:\n"
-                f"  {sturdis()} restore STORE {chosen} --into redis://HOST:PORT",
+                f"  {sturdis()} restore STORE {selection} --into redis://HOST:PORT",
             )
 
 
-def _live_server(typed: Typed, *, is_needed: bool) -> Reached | None:
+def _live_server(opts: Typed, *, is_needed: bool) -> Reached | None:
     """Return the master that queues are restored into."""
     try:
-        server = at_address(typed.target())
+        server = at_address(opts.target())
     except TargetError as error:
         if not is_needed and error.code == "target.none":
             return None

@@ -45,40 +45,44 @@ def run(
     from sturdis.cli.restore.point import resume_text
     from sturdis.data.restore import replacing
 
-    def command(position: str, *words: str) -> str:
-        into = ("--into", str(target.address), "--replace")
-        return PLAIN.sturdis("restore", request.store, "--to", position, *into, *words)
+    def build_command(position: str, *extra_args: str) -> str:
+        target_args = ("--into", str(target.address), "--replace")
+        return PLAIN.sturdis("restore", request.store, "--to", position, *target_args, *extra_args)
 
-    def agree(planned: "Replacement") -> bool:
+    def confirm(replacement: "Replacement") -> bool:
         if not output.json:
-            text = screen.sections(describe(planned.restored), _plan(planned))
+            text = screen.sections(describe(replacement.restored), _plan(replacement))
             output.text(f"{text}\n\n{screen.DRY_RUN}" if dry_run else f"{text}\n", err=not dry_run)
         if not dry_run:
             pause = {None: (), True: ("--pause",), False: ("--no-pause",)}[request.pause]
-            again = command(planned.restored.position, *pause, "--yes")
-            do = f"to replace the data without being asked, run:\n  {again}"
-            cli_output.ask("Replace its data?", yes=yes, refused="nothing was changed", do=do)
+            rerun_command = build_command(replacement.restored.position, *pause, "--yes")
+            advice = f"to replace the data without being asked, run:\n  {rerun_command}"
+            cli_output.ask("Replace its data?", yes=yes, refused="nothing was changed", do=advice)
         return not dry_run
 
-    def emptied(position: str) -> None:
-        output.aside(screen.suggestion(f"The server was emptied. {_TO_UNDO}", command(position)))
+    def on_emptied(position: str) -> None:
+        output.info(
+            screen.suggestion(f"The server was emptied. {_TO_UNDO}", build_command(position))
+        )
 
-    result = replacing.replace_data(request, target, agree, show_copying, emptied)
+    result = replacing.replace_data(request, target, confirm, show_copying, on_emptied)
     if output.json:
         values = msgspec.to_builtins(result)
-        places = {"target": result.restored.place, "store": request.store}
-        output.value(values.pop("restored") | values | places)
+        location_fields = {"target": result.restored.place, "store": request.store}
+        output.print_json(values.pop("restored") | values | location_fields)
     elif not dry_run:
         keys = units.counted(result.restored.keys, "key")
-        undo = "" if result.undo is None else screen.suggestion(_TO_UNDO, command(result.undo))
+        undo = (
+            "" if result.undo is None else screen.suggestion(_TO_UNDO, build_command(result.undo))
+        )
         headline = screen.headline(f"Restored {keys} as of {result.restored.position}", "green")
         output.text(screen.sections(headline, screen.lines(resume_text(result.restored), undo)))
 
 
-def _plan(planned: "Replacement") -> str:
-    if not planned.replaced_keys:
+def _plan(replacement: "Replacement") -> str:
+    if not replacement.replaced_keys:
         return screen.paragraph("The server is empty, so nothing is replaced.")
-    keys = units.counted(planned.replaced_keys, "key")
+    keys = units.counted(replacement.replaced_keys, "key")
     lines = [
         (
             f"This replaces all data on the server ({keys}), "
@@ -86,7 +90,7 @@ def _plan(planned: "Replacement") -> str:
         ),
         "The backup keeps the replaced data. The command to undo this is printed at the end.",
     ]
-    if planned.empties_first:
+    if replacement.empties_first:
         lines.append(
             "The server is empty while the keys are copied, because the old and the new data "
             "do not both fit in maxmemory."

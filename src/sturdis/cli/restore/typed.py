@@ -36,7 +36,7 @@ class Typed:
     target: Callable[[], "TargetRequest"]
     """Callback that resolves `place` to a server, falling back to the default server."""
 
-    def repeated(self) -> list[str]:
+    def to_rerun_args(self) -> list[str]:
         """Return the arguments to carry over into suggested restore commands."""
         flags = {
             "--include-removed": self.include_removed,
@@ -49,4 +49,4 @@ class Typed:
             "--yes": self.yes,
         }
         values = option_words({"--release": str(self.release or ""), "--server": self.server})
-        return [*values, *(flag for flag, is_typed in flags.items() if is_typed)]
+        return [*values, *(flag for flag, is_set in flags.items() if is_set)]

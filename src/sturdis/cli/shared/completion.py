@@ -43,9 +43,9 @@ def offer_paths(parameters: Iterable[click.Parameter]) -> None:
 def _completer(names: Callable[[click.Context], Iterable[str]]) -> Completer:
     """Return a click completer that filters the result of `names` by the typed prefix."""
 
-    def complete(ctx: click.Context, _parameter: click.Parameter, typed: str) -> list[str]:
+    def complete(ctx: click.Context, _parameter: click.Parameter, prefix: str) -> list[str]:
         try:
-            return [name for name in sorted(names(ctx)) if name.startswith(typed)]
+            return [name for name in sorted(names(ctx)) if name.startswith(prefix)]
         except (OSError, SturdisError):
             return []
 
@@ -61,10 +61,10 @@ def _drills(_ctx: click.Context) -> Iterable[str]:
 def _environments(ctx: click.Context) -> Iterable[str]:
     from sturdis.model.spec import load
 
-    named = ctx.params.get("spec_file")
-    if str(named) == load.STDIN:
+    spec_file = ctx.params.get("spec_file")
+    if str(spec_file) == load.STDIN:
         return ()
-    return load.load_spec_file(Path(named) if named else None).environments
+    return load.load_spec_file(Path(spec_file) if spec_file else None).environments
 
 
 def _contexts(_ctx: click.Context) -> Iterable[str]:

@@ -40,12 +40,12 @@ def describe(provider: str, verb: str, keys: int | None) -> str | None:
     if cost is None:
         return None
     commands = cost.fixed + (cost.per_key + 2 / KEYS_A_STEP) * (keys or 0)
-    more = f"{cost.per_queue} per queue"
+    variable_cost = f"{cost.per_queue} per queue"
     if keys is None and cost.per_key:
-        more += f" and {cost.per_key:g} per key"
+        variable_cost += f" and {cost.per_key:g} per key"
     return (
         f"Note: {provider} may bill for each Redis command. Sturdis will send up to about "
-        f"{round(commands, -1):,.0f} commands, plus {more}."
+        f"{round(commands, -1):,.0f} commands, plus {variable_cost}."
     )
 
 
@@ -57,6 +57,6 @@ def announcer(output: Output, verb: Sequence[str]) -> Callable[[str, int | None]
         nonlocal is_printed
         if verb and not is_printed and (line := describe(provider, verb[0], keys)):
             is_printed = True
-            output.aside(line)
+            output.info(line)
 
     return announce

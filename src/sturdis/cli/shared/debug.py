@@ -22,7 +22,7 @@ LIBRARIES = ("apprise", "bullmq", "click", "hiredis", "httpx2", "msgspec", "obst
 def option() -> click.Option:
     """Return the `--debug` option shared by all commands."""
 
-    def switch(ctx: click.Context, _option: click.Parameter, is_given: bool) -> None:
+    def callback(ctx: click.Context, _option: click.Parameter, is_given: bool) -> None:
         if is_given and not ctx.resilient_parsing:
             start()
 
@@ -31,7 +31,7 @@ def option() -> click.Option:
         is_flag=True,
         is_eager=True,
         expose_value=False,
-        callback=switch,
+        callback=callback,
         help="Log Redis commands and internal decisions to stderr.",
     )
 
@@ -65,13 +65,13 @@ def log_command(ctx: click.Context) -> None:
     """Log a command and the names of its options. Their values can be secrets or job data."""
     if not logger.is_enabled:
         return
-    given = [
+    option_names = [
         max(parameter.opts, key=len)
         for parameter in ctx.command.params
         if isinstance(parameter, click.Option)
         and ctx.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE
     ]
-    logger.debug("command: %s, options: %s", ctx.command_path, " ".join(given) or "none")
+    logger.debug("command: %s, options: %s", ctx.command_path, " ".join(option_names) or "none")
 
 
 def log_error(error: BaseException) -> None:
@@ -81,7 +81,7 @@ def log_error(error: BaseException) -> None:
     import traceback
 
     frames = [*traceback.walk_tb(error.__traceback__)][-4:]
-    places = [f"{frame.f_globals.get('__name__')}:{line}" for frame, line in reversed(frames)]
-    logger.debug("%s raised at %s", error, " < ".join(places))
+    locations = [f"{frame.f_globals.get('__name__')}:{line}" for frame, line in reversed(frames)]
+    logger.debug("%s raised at %s", error, " < ".join(locations))
     if error.__cause__ is not None:
         log_error(error.__cause__)

@@ -28,8 +28,8 @@ class Seconds(click.FloatRange):
                 self.fail(f"{error}.", parameter, ctx)
         if not math.isfinite(number):
             self.fail(f"{value!r} is not a duration.", parameter, ctx)
-        checked: float = super().convert(number, parameter, ctx)
-        return checked
+        result: float = super().convert(number, parameter, ctx)
+        return result
 
 
 class Days(Seconds):
@@ -44,9 +44,9 @@ def unix_time(text: str) -> float:
 
     example = "such as 2026-03-01T14:30:00Z or 2026-03-01T15:30+01:00"
     try:
-        moment = datetime.fromisoformat(text.strip().upper())
+        parsed_time = datetime.fromisoformat(text.strip().upper())
     except ValueError:
         raise click.BadParameter(f"{text!r} is not a date and time, {example}.") from None
-    if moment.tzinfo is None:
+    if parsed_time.tzinfo is None:
         raise click.BadParameter(f"{text!r} needs a time zone, {example}.")
-    return moment.timestamp()
+    return parsed_time.timestamp()

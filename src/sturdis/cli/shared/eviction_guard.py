@@ -47,5 +47,5 @@ class EvictionGuard:
             self._may_warn = False
             self._output.warning(risk.warning)
             if can_ask():
-                self._output.aside(f"Continuing in {CANCEL_SECONDS} seconds.")
+                self._output.info(f"Continuing in {CANCEL_SECONDS} seconds.")
                 clock.sleep(CANCEL_SECONDS)

@@ -48,7 +48,7 @@ def checked(output: Output, typed: Sequence[str]) -> tuple[str, ...]:
 
     with_spec(output, (), None)  # warns if the config is invalid
     statements = stated(typed, None)
-    for warning in expectations.parse(statements).unknown_keys():
+    for warning in expectations.parse(statements).check_unknown_keys():
         output.warning(warning)
     return statements
 
@@ -58,8 +58,8 @@ def warn_of_misspelled(output: Output, statements: Sequence[str], result: "Diagn
     from sturdis.model.bullmq import expectations
 
     parsed = expectations.parse(statements)
-    warnings = [*parsed.unknown_keys()]
+    warnings = [*parsed.check_unknown_keys()]
     if result.coverage is not None and result.coverage.is_complete:
-        warnings += parsed.unknown_queues(result.queues)
+        warnings += parsed.check_unknown_queues(result.queues)
     for warning in warnings:
         output.warning(warning)

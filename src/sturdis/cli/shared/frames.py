@@ -39,16 +39,16 @@ class Frames:
     def draw(self, step: "Step", width: int) -> str:
         """Return the line for a step, at most `width` columns wide."""
         title = Text(visible(step.text).replace("\n", " "), no_wrap=True, overflow="ellipsis")
-        figures = Text(_figures(step, self._measure(step)))
+        stats = Text(_figures(step, self._measure(step)))
         has_bar = step.total > 0 and width >= FEWEST_BAR_COLUMNS
         # Truncate the title rather than the statistics.
-        taken = 2 + (BAR_WIDTH + 1 if has_bar else 0) + (len(figures) + 1 if figures else 0)
-        title.truncate(max(width - taken, 1), overflow="ellipsis")
+        reserved_width = 2 + (BAR_WIDTH + 1 if has_bar else 0) + (len(stats) + 1 if stats else 0)
+        title.truncate(max(width - reserved_width, 1), overflow="ellipsis")
         cells = [self._spinner.render(self._console.get_time()), title]
         if has_bar:
             cells.append(_bar(step))
-        if figures:
-            cells.append(figures)
+        if stats:
+            cells.append(stats)
         row = Table.grid(padding=(0, 1, 0, 0))
         row.add_row(*cells)
         with self._console.capture() as capture:

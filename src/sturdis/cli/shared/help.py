@@ -79,18 +79,18 @@ class FoldingCommand(PrintedHelp):
         usage = usage_of(ctx)
         options = [param for param in self.get_params(ctx) if isinstance(param, click.Option)]
         by_name = {name: option for option in options for name in option.opts}
-        usual = [by_name[name] for name in usage.usual.split()]
-        changing = [by_name[name] for name in usage.changing.split()]
-        others = [option for option in options if option not in (*usual, *changing)]
+        common = [by_name[name] for name in usage.usual.split()]
+        mutating = [by_name[name] for name in usage.changing.split()]
+        others = [option for option in options if option not in (*common, *mutating)]
         shared = [option for option in others if isinstance(option, SharedOption)]
         rare = [option for option in others if option not in shared]
         # Without a target, the shared options only choose the config file and the namespace.
         if "--target" not in by_name:
             rare, shared = [*shared, *rare], []
-        if not usual:
-            usual, rare = rare, []
-        write_options(formatter, ctx, "Options", usual)
-        write_options(formatter, ctx, "Options that change data", changing)
+        if not common:
+            common, rare = rare, []
+        write_options(formatter, ctx, "Options", common)
+        write_options(formatter, ctx, "Options that change data", mutating)
         write_options(formatter, ctx, "More options", rare)
         write_options(formatter, ctx, "Connection options", shared)
 
@@ -134,16 +134,16 @@ class FoldingGroup(FoldingCommand, click.Group):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the subcommands in the order of `usage.toml`, which has the usual ones first."""
-        harmless: list[tuple[str, str]] = []
-        changing: list[tuple[str, str]] = []
+        read_only: list[tuple[str, str]] = []
+        mutating: list[tuple[str, str]] = []
         for path, usage in usages().items():
-            verb, _, name = path.partition(" ")
-            if verb == ctx.info_name and name:
+            parent, _, name = path.partition(" ")
+            if parent == ctx.info_name and name:
                 summary = inspect.cleandoc(self.commands[name].help or "").partition("\n\n")[0]
                 row = with_aliases(name, self.aliases), summary
-                (changing if usage.changes_data else harmless).append(row)
-        write_rows(formatter, "Commands", harmless)
-        write_rows(formatter, "Commands that change data", changing)
+                (mutating if usage.changes_data else read_only).append(row)
+        write_rows(formatter, "Commands", read_only)
+        write_rows(formatter, "Commands that change data", mutating)
 
 
 def description(command: click.Command, usage: Usage) -> str:
@@ -156,7 +156,7 @@ def description(command: click.Command, usage: Usage) -> str:
 
 def with_aliases(name: str, aliases: Mapping[str, str]) -> str:
     """Format a command name followed by its aliases, such as `list, ls`."""
-    return ", ".join((name, *(alias for alias, meant in aliases.items() if meant == name)))
+    return ", ".join((name, *(alias for alias, target in aliases.items() if target == name)))
 
 
 def _command(text: str) -> str:

@@ -56,11 +56,11 @@ def warn_of_unused(output: Output, typed: Sequence[str], findings: Iterable[Subj
     from sturdis.text import units
 
     subjects = list(findings)
-    known = {name for ids, _queue, _prefix in subjects for name in ids}
+    known_ids = {name for ids, _queue, _prefix in subjects for name in ids}
     for rule in ignore.parse(typed).rules:
         if not any(rule.matches(*subject) for subject in subjects):
-            close = "" if rule.id in known else closest(rule.id, sorted(known))
-            hint = f'. Did you mean "{close}"?' if close else ""
+            suggestion = "" if rule.id in known_ids else closest(rule.id, sorted(known_ids))
+            hint = f'. Did you mean "{suggestion}"?' if suggestion else ""
             output.warning(
                 f"--ignore {units.printable(str(rule))} does not match any finding{hint}"
             )

@@ -46,10 +46,10 @@ def cluster_options(command: Command) -> Command:
     @functools.wraps(command)
     def dispatch(
         *arguments: Any, where: ClusterOptions, spec_file: Path | None, environment: str | None,
-        **others: Any,
+        **kwargs: Any,
     ) -> Any:  # fmt: skip
         ctx = click.get_current_context()
-        if where.names_a_cluster(ctx.params.get("target")):
+        if where.is_cluster_selected(ctx.params.get("target")):
             return _run(ctx, where, spec_file, environment)
         if spec_file or environment:
             raise UsageError(
@@ -58,7 +58,7 @@ def cluster_options(command: Command) -> Command:
                 why="they select a deployment in a Kubernetes cluster",
                 do="add --context CONTEXT, or remove these options",
             )
-        return command(*arguments, **others)
+        return command(*arguments, **kwargs)
 
     decorated = options.cluster_options(options.spec_option()(dispatch))
     for option in decorated.__click_params__:  # type: ignore[attr-defined]
@@ -82,9 +82,9 @@ def _run(
     from sturdis.model.spec.load import load_spec
     from sturdis.model.target import ClusterRequest
 
-    output, typed = ctx.ensure_object(Output), typed_words(ctx)
-    named = options.typed_spec(spec_file, environment)
-    request = ClusterRequest(where.context, where.namespace, None, named)
+    output, user_args = ctx.ensure_object(Output), typed_words(ctx)
+    commands = options.typed_spec(spec_file, environment)
+    request = ClusterRequest(where.context, where.namespace, None, commands)
     zone = posix_zone(os.environ.get("TZ", "/etc/localtime"))
     environ = {"TZ": zone, "COLUMNS": str(columns(sys.stdout))}
     environ |= {} if sturdis() == PLAIN_NAME else {COMMAND: sturdis()}
@@ -95,12 +95,14 @@ def _run(
     with contextlib.ExitStack() as stack:
         cluster, spec = stack.enter_context(connect(request, load_spec(spec_file, environment)))
         with spinner("Starting a pod to run the command"):
-            starting = in_cluster.task(cluster, spec, environ, with_server="server" in ctx.params)
-            task = stack.enter_context(starting)
+            task_context = in_cluster.task(
+                cluster, spec, environ, with_server="server" in ctx.params
+            )
+            task = stack.enter_context(task_context)
         relay = _Relay(task, cluster.commands, rewrites=ctx.info_name not in WITH_DATA_IN_OUTPUT)
         if ctx.info_name == "restore":
             stack.callback(_save_new_ids, output, task)  # also after Ctrl-C
-        status = relay.run([*typed, *implied_words(ctx, task.archived)])
+        status = relay.run([*user_args, *implied_words(ctx, task.archived)])
     if status == errors.USAGE and relay.saw_unknown_option:
         output.warning(
             f"{task.image} contains an older version of Sturdis",
@@ -151,8 +153,8 @@ def _verb(ctx: click.Context) -> list[str]:
 def _typed_options(ctx: click.Context) -> Iterator[str]:
     for option in ctx.command.params:
         name, flag = str(option.name), max(option.opts, key=len)
-        is_typed = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
-        if not (is_typed and isinstance(option, click.Option) and name in ctx.params):
+        is_explicit = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if not (is_explicit and isinstance(option, click.Option) and name in ctx.params):
             continue
         if flag in OWN_OPTIONS:
             continue
@@ -183,8 +185,8 @@ def _absolute(point: str) -> str:
     from sturdis.data.archive.layout import shown_time
     from sturdis.data.restore import plan
 
-    wanted = plan.parse_moment(point, time.time_ns() // 1_000_000)
-    return shown_time(wanted.time_ms) if isinstance(wanted, plan.AtTime) else point
+    restore_point = plan.parse_moment(point, time.time_ns() // 1_000_000)
+    return shown_time(restore_point.time_ms) if isinstance(restore_point, plan.AtTime) else point
 
 
 def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
@@ -195,11 +197,11 @@ def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
         yield f"--server={task_pod.SERVER}"
     if "target" in ctx.params:
         yield f"--target={archived.target}"
-    is_of_queues = any(ctx.params.get(name) for name in ("loss", "queue", "all_queues"))
-    if ctx.params.get("replace") is False and not is_of_queues:
+    is_queue_restore = any(ctx.params.get(name) for name in ("loss", "queue", "all_queues"))
+    if ctx.params.get("replace") is False and not is_queue_restore:
         yield "--replace"
-    is_typed = ctx.get_parameter_source("store") is ParameterSource.COMMANDLINE
-    yield from ("--", ctx.params["store"] if is_typed else archived.store)
+    is_explicit = ctx.get_parameter_source("store") is ParameterSource.COMMANDLINE
+    yield from ("--", ctx.params["store"] if is_explicit else archived.store)
 
 
 def posix_zone(name: str) -> str:
@@ -234,12 +236,12 @@ def localized(text: str, commands: Commands, implied: Sequence[str]) -> str:
     """
     values = "|".join(re.escape(item) for item in (*implied, "STORE", "TARGET"))
     option = "(?:--(?:into|target|server)[ =])?"
-    words = re.compile(rf" (?:--replace|{option}'?(?:{values})'?)(?![\w/])")
+    implied_pattern = re.compile(rf" (?:--replace|{option}'?(?:{values})'?)(?![\w/])")
 
     def rewrite(match: re.Match[str]) -> str:
         if re.search(r"--into (?:DIR|PLACE)|--server PATH", match[2]):
             return match[0]  # already meant to be run locally
-        rest = re.sub(rf" {option}redis://\S+", "", words.sub("", match[2]))
+        rest = re.sub(rf" {option}redis://\S+", "", implied_pattern.sub("", match[2]))
         return commands.sturdis(match[1]) + rest
 
     return _ADVICE.sub(rewrite, text)
@@ -255,7 +257,7 @@ class _Relay:
         self._commands = commands
         self._has_terminal = all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr)))
         self._implied = (task.archived.store, task.archived.target, task_pod.SERVER)
-        self._held: dict[int, bytes] = {}
+        self._partial_lines: dict[int, bytes] = {}
         """Incomplete lines buffered for rewriting, keyed by channel."""
         self.saw_unknown_option = False
 
@@ -263,19 +265,19 @@ class _Relay:
         """Run Sturdis in the pod, interactively if this process has a terminal."""
         terminal = self._has_terminal
         with _raw_terminal() if terminal else _no_input() as stdin:
-            status = self._task.run(words, stdin, self._received, terminal=terminal)
-            for channel, rest in self._held.items():
+            status = self._task.run(words, stdin, self._on_data, terminal=terminal)
+            for channel, rest in self._partial_lines.items():
                 self._print(channel, rest)
         return status
 
-    def _received(self, channel: int, data: bytes) -> None:
-        data = self._held.pop(channel, b"") + data
+    def _on_data(self, channel: int, data: bytes) -> None:
+        data = self._partial_lines.pop(channel, b"") + data
         last_line = data.rpartition(b"\n")[2]
         # Buffer an incomplete line so that it can be rewritten. On a terminal, prompts and progress
         # must appear at once, so only a line with a suggested command is buffered.
-        may_wait = not self._has_terminal or _PROGRAM.search(last_line.decode(errors="replace"))
-        if self._rewrites and may_wait:
-            data, self._held[channel] = data.removesuffix(last_line), last_line
+        can_buffer = not self._has_terminal or _PROGRAM.search(last_line.decode(errors="replace"))
+        if self._rewrites and can_buffer:
+            data, self._partial_lines[channel] = data.removesuffix(last_line), last_line
         self._print(channel, data)
 
     def _print(self, channel: int, data: bytes) -> None:
@@ -295,20 +297,20 @@ def _raw_terminal() -> Iterator[int]:
     import tty
 
     descriptor = sys.stdin.fileno()
-    before = termios.tcgetattr(descriptor)
+    saved_attrs = termios.tcgetattr(descriptor)
     try:
         tty.setraw(descriptor, termios.TCSADRAIN)
         yield descriptor
     finally:
-        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+        termios.tcsetattr(descriptor, termios.TCSADRAIN, saved_attrs)
 
 
 @contextlib.contextmanager
 def _no_input() -> Iterator[int]:
     """Yield a file descriptor that is at EOF, to use as standard input."""
-    reading, writing = os.pipe()
-    os.close(writing)
+    read_fd, write_fd = os.pipe()
+    os.close(write_fd)
     try:
-        yield reading
+        yield read_fd
     finally:
-        os.close(reading)
+        os.close(read_fd)

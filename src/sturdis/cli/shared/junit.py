@@ -19,9 +19,9 @@ _NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
 def of_report(report: Report) -> str:
     """Return a report as XML."""
-    tally = Counter(finding.verdict for finding in report.findings if not finding.accepted)
+    counts = Counter(finding.verdict for finding in report.findings if not finding.accepted)
     skipped = sum(finding.accepted or finding.verdict in NOT_JUDGED for finding in report.findings)
-    suite = _suite(len(report.findings), tally[Verdict.FAIL], 0, skipped)
+    suite = _suite(len(report.findings), counts[Verdict.FAIL], 0, skipped)
     properties = _add_child(suite, "properties")
     _add_child(properties, "property", name="target", value=report.target)
     _add_child(properties, "property", name="verdict", value=report.verdict.value)

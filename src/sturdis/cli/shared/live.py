@@ -42,7 +42,7 @@ class _Line:
         self.is_drawn = False
         self.has_thread = False
 
-    def wake(self) -> None:
+    def ensure_started(self) -> None:
         if self.has_thread:
             return
         # If the thread cannot be started, continue without showing progress.
@@ -55,29 +55,29 @@ class _Line:
             self.is_drawn = False
             _write("\r\x1b[K")
 
-    def _current(self) -> Step | None:
+    def _get_current_step(self) -> Step | None:
         return self.step or next(reversed(self.spinners), None)
 
     def _animate(self) -> None:
-        pause, frames = QUIET_SECONDS, None
+        delay, renderer = QUIET_SECONDS, None
         while True:
-            clock.sleep(pause)
-            pause = FRAME_SECONDS
+            clock.sleep(delay)
+            delay = FRAME_SECONDS
             with self.lock:
-                step = self._current()
+                step = self._get_current_step()
                 if step is None:
                     self.has_thread = False
                     return
-                if frames is not None:
+                if renderer is not None:
                     # A line that fills the terminal would wrap, and could not be overwritten.
-                    frame = frames.draw(step, shutil.get_terminal_size().columns - 1)
+                    frame = renderer.draw(step, shutil.get_terminal_size().columns - 1)
                     self.is_drawn = True
                     _write(f"\r{frame}\x1b[K")
                     continue
             # Outside the lock: the main thread may print while it holds a module's import lock.
             from sturdis.cli.shared.frames import Frames
 
-            frames, pause = Frames(sys.stderr), 0
+            renderer, delay = Frames(sys.stderr), 0
 
 
 _line = _Line()
@@ -103,7 +103,7 @@ def show(step: Step) -> None:
     if is_available():
         with _line.lock:
             _line.step = step
-            _line.wake()
+            _line.ensure_started()
 
 
 def clear() -> None:
@@ -122,7 +122,7 @@ def spinner(text: str) -> Iterator[None]:
     with _line.lock:
         _line.spinners.append(Step(capitalized(text)))
         _line.step = None
-        _line.wake()
+        _line.ensure_started()
     try:
         yield
     finally:

@@ -56,7 +56,7 @@ AGE = Age()
 def json_option(command: Command) -> Command:
     """Add a `--json` option that switches the command's `Output` to JSON mode."""
 
-    def switch(ctx: click.Context, _parameter: click.Parameter, value: bool) -> None:
+    def callback(ctx: click.Context, _parameter: click.Parameter, value: bool) -> None:
         ctx.ensure_object(Output).json = value
 
     return click.option(
@@ -64,18 +64,18 @@ def json_option(command: Command) -> Command:
         is_flag=True,
         expose_value=False,
         is_eager=True,
-        callback=switch,
+        callback=callback,
         help="Print the result as JSON.",
     )(command)
 
 
 def _named_server() -> str | None:
     """Return the server address given as the target or with `--into`, if any."""
-    typed = click.get_current_context().params
-    target, place = typed.get("target"), typed.get("place")
+    params = click.get_current_context().params
+    target, destination = params.get("target"), params.get("place")
     if isinstance(target, str):
         return target
-    return place if isinstance(place, str) and "://" in place else None
+    return destination if isinstance(destination, str) and "://" in destination else None
 
 
 def _store_of_up() -> str | None:
@@ -95,20 +95,20 @@ def key_option(command: Command) -> Command:
     """Add `--key-file` and `--recipient`, which apply to every backup the command opens."""
 
     @functools.wraps(command)
-    def with_keys(
-        *arguments: Any, key_files: tuple[str, ...], recipients: tuple[str, ...], **others: Any
+    def wrapper(
+        *arguments: Any, key_files: tuple[str, ...], recipients: tuple[str, ...], **kwargs: Any
     ) -> Any:
         from sturdis.data.archive import keys
 
         ctx = click.get_current_context()
-        is_of_up = ctx.get_parameter_source("store") is click.core.ParameterSource.DEFAULT
-        if is_of_up and not (key_files or keys.load(os.environ)):
+        uses_local_backup = ctx.get_parameter_source("store") is click.core.ParameterSource.DEFAULT
+        if uses_local_backup and not (key_files or keys.load(os.environ)):
             from sturdis.access.local import archives
 
-            key_files, of_up = archives.keys_of_running_up(_named_server())
-            recipients = (*of_up, *(recipients or keys.recipients()))
+            key_files, local_recipients = archives.keys_of_running_up(_named_server())
+            recipients = (*local_recipients, *(recipients or keys.recipients()))
         with keys.using_keys(*key_files, recipients=recipients):
-            return command(*arguments, **others)
+            return command(*arguments, **kwargs)
 
     with_recipients = click.option(
         "--recipient",
@@ -117,7 +117,7 @@ def key_option(command: Command) -> Command:
         metavar="PUBLIC_KEY",
         help="Also encrypt for this public key, such as an offline recovery key. Requires "
         "--key-file. Can be repeated.",
-    )(with_keys)
+    )(wrapper)
     return click.option(
         "--key-file",
         "key_files",
@@ -193,15 +193,15 @@ def typed_spec(spec_file: Path | None, environment: str | None) -> Commands:
     return Commands(spec_file=file, environment=environment, saved_jobs=_free_name(SAVED_JOBS))
 
 
-def _free_name(wanted: str) -> str:
+def _free_name(preferred_name: str) -> str:
     """Return an unused file name for a suggested export.
 
     An export refuses an existing file, and restoring that file would bring back older jobs.
     """
-    name, number = wanted, 1
+    name, number = preferred_name, 1
     while os.path.lexists(name):
         number += 1
-        name = wanted.replace(".", f"-{number}.")
+        name = preferred_name.replace(".", f"-{number}.")
     return name
 
 
@@ -287,7 +287,7 @@ class ReachOptions:
                 "connection can read your password and jobs."
             )
         commands = replace(typed, password_file=self.password_file)
-        password = self._password(output)
+        password = self._read_password(output)
         request = TargetRequest(
             address,
             password,
@@ -297,13 +297,13 @@ class ReachOptions:
             master_name=self.master_name,
             on_billed=cost.announcer(output, verb),
             dotenv=dotenv.find_with_server() if address is None else None,
-            on_dotenv=functools.cache(output.aside),  # once
+            on_dotenv=functools.cache(output.info),  # once
             on_eviction_risk=EvictionGuard(output, verb),
         )
         _announce_unused_url(output, request)
         return request
 
-    def anywhere(
+    def build_request(
         self,
         output: Output,
         address: str | None,
@@ -324,13 +324,13 @@ class ReachOptions:
             UsageError: `usage.address`; `usage`: options that do not go together.
             AccessError: `access.unreadable`.
         """
-        if not where.names_a_cluster(address):
+        if not where.is_cluster_selected(address):
             return self.server(output, address, *verb, typed=typed)
-        request = self.deployment(output, where, typed=typed)
+        request = self.build_cluster_request(output, where, typed=typed)
         _announce_unused_url(output, request)
         return request
 
-    def deployment(
+    def build_cluster_request(
         self, output: Output, where: "ClusterOptions", *, typed: Commands
     ) -> "ClusterRequest":
         """Build the request for a Kubernetes deployment.
@@ -350,21 +350,21 @@ class ReachOptions:
                 do="remove the --tls-* options",
             )
         commands = replace(typed, password_file=self.password_file)
-        return ClusterRequest(where.context, where.namespace, self._password(output), commands)
+        return ClusterRequest(where.context, where.namespace, self._read_password(output), commands)
 
-    def _password(self, output: Output) -> str | None:
+    def _read_password(self, output: Output) -> str | None:
         if self.password_file is None:
             return None
         from sturdis.access.local import passwords
 
-        read = passwords.read_password(self.password_file)
-        if read.readable_by_all:
+        result = passwords.read_password(self.password_file)
+        if result.readable_by_all:
             output.warning(
                 f"other users of this machine can read the password in {self.password_file}",
                 do="restrict the file's permissions:\n"
                 f"  {shell_command('chmod', 'o-r', self.password_file)}",
             )
-        return read.password
+        return result.password
 
 
 @dataclass(frozen=True)
@@ -374,7 +374,7 @@ class ClusterOptions:
     context: str | None
     namespace: str | None
 
-    def names_a_cluster(self, target: str | None) -> bool:
+    def is_cluster_selected(self, target: str | None) -> bool:
         """Return whether the options select a Kubernetes cluster rather than an address.
 
         Raises:
@@ -402,9 +402,7 @@ def cluster_options(command: Command) -> Command:
     """Add `--context` and `-n` to a command, which takes them as `where`."""
 
     @functools.wraps(command)
-    def gathered(
-        *arguments: Any, context: str | None, namespace: str | None, **options: Any
-    ) -> Any:
+    def wrapper(*arguments: Any, context: str | None, namespace: str | None, **options: Any) -> Any:
         return command(*arguments, where=ClusterOptions(context, namespace), **options)
 
     context = click.option(
@@ -414,7 +412,7 @@ def cluster_options(command: Command) -> Command:
         metavar="CONTEXT",
         help="Connect to the deployment in this kubectl context instead of an address.",
     )
-    return context(namespace_option(gathered))
+    return context(namespace_option(wrapper))
 
 
 namespace_option = click.option(
@@ -462,7 +460,7 @@ def reach_options(command: Command) -> Command:
     """Add the options of `ReachOptions` to a command, which takes them as `reach`."""
 
     @functools.wraps(command)
-    def gathered(
+    def wrapper(
         *arguments: Any,
         password_file: str | None,
         tls_ca: str | None,
@@ -477,7 +475,7 @@ def reach_options(command: Command) -> Command:
         reach = ReachOptions(password_file, tls, master_name)
         return command(*arguments, reach=reach, **options)
 
-    return functools.reduce(lambda inner, option: option(inner), reversed(REACH_OPTIONS), gathered)
+    return functools.reduce(lambda inner, option: option(inner), reversed(REACH_OPTIONS), wrapper)
 
 
 def listen_address(

@@ -34,39 +34,39 @@ class Output:
         the failure.
         """
         what, why = without_passwords(error.what), without_passwords(error.why)
-        do = without_passwords(error.do, keep_users=True)
+        advice = without_passwords(error.do, keep_users=True)
         with contextlib.suppress(OutputError):
             if self.json:
-                values = {"code": error.code, "what": what, "why": why, "do": do}
-                self.value({"error": values | {"exit": error.exit_status}, **(more or {})})
+                values = {"code": error.code, "what": what, "why": why, "do": advice}
+                self.print_json({"error": values | {"exit": error.exit_status}, **(more or {})})
                 return
             if isinstance(error, CancelledError):
                 self.text(f"Cancelled. {capitalized(what)}.", err=True)
                 return
-            text = screen.problem("error", error.code, what, why=why, fix=do, stream=sys.stderr)
+            text = screen.problem("error", error.code, what, why=why, fix=advice, stream=sys.stderr)
             self.text(text, err=True)
 
     def warning(self, text: str, *, why: str = "", do: str = "") -> None:
         """Print a warning to stderr, even in JSON mode."""
-        self.aside(screen.problem("warning", "", text, why=why, fix=do, stream=sys.stderr))
+        self.info(screen.problem("warning", "", text, why=why, fix=do, stream=sys.stderr))
 
-    def aside(self, text: str) -> None:
+    def info(self, text: str) -> None:
         """Print an informational message to stderr, ignoring write errors."""
         with contextlib.suppress(OutputError):
             self.text(text, err=True)
 
-    def answer(self, value: object, text: str) -> None:
+    def print_result(self, value: object, text: str) -> None:
         """Print `value` in JSON mode, or `text` otherwise."""
-        self.value(value) if self.json else self.text(text)
+        self.print_json(value) if self.json else self.text(text)
 
-    def event(self, value: object, text: str, *, err: bool = False) -> None:
+    def print_event(self, value: object, text: str, *, err: bool = False) -> None:
         """Print an event as JSON or as an informational message.
 
         JSON goes to stdout unless `err` is set.
         """
-        self.value(value, err=err) if self.json else self.aside(text)
+        self.print_json(value, err=err) if self.json else self.info(text)
 
-    def value(self, value: object, *, err: bool = False) -> None:
+    def print_json(self, value: object, *, err: bool = False) -> None:
         """Print a value as a single line of JSON."""
         import json
 
@@ -111,9 +111,9 @@ def lost(stream: TextIO, error: OSError) -> OutputError:
 
 def _print_no_more(stream: TextIO) -> None:
     """Discard buffered and future output, so that the flush at exit does not fail again."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, stream.fileno())
-    os.close(nowhere)
+    null_fd = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null_fd, stream.fileno())
+    os.close(null_fd)
 
 
 def labelled(label: str, text: str, indent: str = "") -> str:

@@ -56,7 +56,7 @@ def task(output: Output, text: str) -> Iterator[Show]:
         nonlocal next_log
         if time.monotonic() >= next_log:
             next_log = time.monotonic() + LOG_SECONDS
-            output.aside(capitalized(text) + _amounts(done, total, unit))
+            output.info(capitalized(text) + _amounts(done, total, unit))
 
     with spinner(text):
         yield show if live.is_available() else log
@@ -85,12 +85,12 @@ class StageLine:
 
     def show(self, stage: str) -> None:
         """Show the current stage."""
-        words = "".join(char for char in stage if not char.isdigit())
+        label = "".join(char for char in stage if not char.isdigit())
         if live.is_available():
             show(stage)
-        elif words != self.stage:
-            self.output.aside(capitalized(stage))
-        self.stage = words
+        elif label != self.stage:
+            self.output.info(capitalized(stage))
+        self.stage = label
 
     def end(self) -> None:
         """Clear the live line."""
@@ -117,7 +117,7 @@ class WaitingLine:
         if live.is_available():
             show(text)
         elif now.stage != self.stage:
-            self.output.aside(text)
+            self.output.info(text)
         self.stage = now.stage
 
     def end(self) -> None:

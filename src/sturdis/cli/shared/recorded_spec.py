@@ -37,7 +37,7 @@ def for_command(ctx: click.Context) -> Path | None:
     if deploys or len(specs) > 1:
         raise _choice_required(ctx, specs)
     spec = shell_command(str(specs[0]))
-    ctx.ensure_object(Output).aside(
+    ctx.ensure_object(Output).info(
         f"Using --spec {spec}, because the manifests in this directory were rendered from it."
     )
     return specs[0]

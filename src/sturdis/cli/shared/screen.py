@@ -202,14 +202,16 @@ def _one_line(cell: str) -> str:
     )
 
 
-def _wrap(text: str, first: str = "", later: str = "", stream: object = None) -> list[str]:
+def _wrap(
+    text: str, initial_indent: str = "", subsequent_indent: str = "", stream: object = None
+) -> list[str]:
     """Wrap `text` into lines, with separate prefixes for the first and subsequent lines."""
     stream = stream or sys.stdout
     rows: list[str] = []
     for line in text.split("\n"):
-        start = later if rows else first
+        start = subsequent_indent if rows else initial_indent
         if terminal.is_terminal(stream):
-            rows += wrapped(line, terminal.columns(stream), later, start, _width)
+            rows += wrapped(line, terminal.columns(stream), subsequent_indent, start, _width)
         else:
             rows.append(start + line if line else start.rstrip())
     return rows

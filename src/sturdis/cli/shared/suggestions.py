@@ -120,17 +120,19 @@ def usage_error(error: click.UsageError, arguments: Sequence[str]) -> UsageError
     """Convert a click usage error to a Sturdis `UsageError`."""
     ctx = error.ctx
     path = ctx.command_path if ctx else sturdis()
-    do = f"to see the options and examples, run:\n  {path} --help"
+    advice = f"to see the options and examples, run:\n  {path} --help"
     message = error.format_message()
     if isinstance(error, click.NoSuchOption) and ctx:
         if connection_error := _connection_option(error.option_name, ctx, arguments):
             return connection_error
         message = f"unknown option {error.option_name}"
         if similar := closest(error.option_name, _harmless_options(ctx)):
-            do = f"did you mean {similar}? To see all options, run:\n  {path} --help"
+            advice = f"did you mean {similar}? To see all options, run:\n  {path} --help"
     what = " ".join(without_passwords(message, typed=arguments).split()).removesuffix(".")
     usage = " ".join((path, *ctx.command.collect_usage_pieces(ctx))) if ctx else f"{path} COMMAND"
-    return UsageError("usage", what[:1].lower() + what[1:], why=f"the usage is `{usage}`", do=do)
+    return UsageError(
+        "usage", what[:1].lower() + what[1:], why=f"the usage is `{usage}`", do=advice
+    )
 
 
 def _harmless_options(ctx: click.Context) -> list[str]:
@@ -165,19 +167,19 @@ def _connection_option(
         *_TLS_OPTIONS,
     ):
         return None
-    url, other_words = _equivalent_url(arguments)
+    url, other_args = _equivalent_url(arguments)
     # Do not echo other arguments, which may be secrets or make the command change data.
-    is_whole = len(other_words) <= len(_command_names(ctx)) and not usage_of(ctx).changes_data
+    is_complete = len(other_args) <= len(_command_names(ctx)) and not usage_of(ctx).changes_data
     has_arguments = any(
         isinstance(parameter, click.Argument) and parameter.required
         for parameter in ctx.command.params
     )
-    if is_whole and not has_arguments:
-        do = f"pass the address as a URL:\n  {' '.join((sturdis(), *other_words, url))}"
+    if is_complete and not has_arguments:
+        advice = f"pass the address as a URL:\n  {' '.join((sturdis(), *other_args, url))}"
     else:
-        do = f"replace the connection options with this URL:\n  {url}"
+        advice = f"replace the connection options with this URL:\n  {url}"
     why = "Sturdis takes the server's address as a single URL argument"
-    return UsageError("usage", f"unknown option {name}", why=why, do=do)
+    return UsageError("usage", f"unknown option {name}", why=why, do=advice)
 
 
 def _command_names(ctx: click.Context) -> list[str]:
@@ -187,25 +189,25 @@ def _command_names(ctx: click.Context) -> list[str]:
 def _equivalent_url(arguments: Sequence[str]) -> tuple[str, list[str]]:
     """Convert other tools' connection options to a URL, also returning the remaining args."""
     parts = {"host": "localhost", "port": "6379", "db": "", "user": ""}
-    scheme, other_words = "redis", []
-    words = iter(arguments)
-    for word in words:
-        name, equals, value = word.partition("=")
+    scheme, other_args = "redis", []
+    args = iter(arguments)
+    for arg in args:
+        name, equals, value = arg.partition("=")
         if name in _TLS_OPTIONS:
             scheme = "rediss"
         elif name in _URL_OPTIONS:
             # The value is the URL already, but it may contain a password.
             parts |= {"host": "HOST", "port": "PORT"}
-            value = value if equals else next(words, "")
+            value = value if equals else next(args, "")
         elif name in _ADDRESS_OPTIONS or name == "-h":
             part = _ADDRESS_OPTIONS.get(name, "host")
-            parts[part] = _checked(part, value if equals else next(words, ""))
+            parts[part] = _checked(part, value if equals else next(args, ""))
         else:
-            other_words.append(word)
+            other_args.append(arg)
     user = f"{parts['user']}@" if parts["user"] else ""
     db = f"/{parts['db']}" if parts["db"] else ""
     url = f"{scheme}://{user}{parts['host']}:{parts['port']}{db}"
-    return f"'{url}'" if "[" in url else url, other_words
+    return f"'{url}'" if "[" in url else url, other_args
 
 
 def _checked(part: str, value: str) -> str:

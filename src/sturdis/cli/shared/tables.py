@@ -16,28 +16,30 @@ def render(
 ) -> Iterator[str]:
     """Yield the lines of a table that is at most `width` wide, if that is given and possible."""
     sizes = [[cell_len(terminal.unpainted(cell)) for cell in row] for row in rows]
-    natural = [max(column) for column in zip(*sizes, strict=True)]
-    widths = _fitted(natural, is_right, width, gap)
+    natural_widths = [max(column) for column in zip(*sizes, strict=True)]
+    widths = _fitted(natural_widths, is_right, width, gap)
     for row, row_sizes in zip(rows, sizes, strict=True):
         # rich needs a millisecond for each row, so it only gets the rows that must be wrapped.
-        if any(size > room for size, room in zip(row_sizes, widths, strict=True)):
+        if any(size > column_width for size, column_width in zip(row_sizes, widths, strict=True)):
             yield from _wrapped_row(row, widths, is_right, gap)
             continue
         cells = []
-        for cell, size, room, to_right in zip(row, row_sizes, widths, is_right, strict=True):
-            padding = " " * (room - size)
-            cells.append(padding + cell if to_right else cell + padding)
+        for cell, size, column_width, align_right in zip(
+            row, row_sizes, widths, is_right, strict=True
+        ):
+            padding = " " * (column_width - size)
+            cells.append(padding + cell if align_right else cell + padding)
         yield (" " * gap).join(cells).rstrip()
 
 
 def _fitted(
-    natural: Sequence[int], is_right: Sequence[bool], width: int | None, gap: int
+    natural_widths: Sequence[int], is_right: Sequence[bool], width: int | None, gap: int
 ) -> list[int]:
     """Return the widths of the columns, after narrowing the widest text columns to fit."""
-    widths = list(natural)
+    widths = list(natural_widths)
     if width is None:
         return widths
-    text_columns = [index for index, to_right in enumerate(is_right) if not to_right]
+    text_columns = [index for index, align_right in enumerate(is_right) if not align_right]
     for index in text_columns:
         widths[index] = min(widths[index], max(width, NARROWEST_COLUMN))
     while text_columns and sum(widths) + gap * (len(widths) - 1) > width:
@@ -57,8 +59,10 @@ def _wrapped_row(
     from rich.text import Text
 
     grid = Table.grid(padding=(0, gap, 0, 0))
-    for room, to_right in zip(widths, is_right, strict=True):
-        grid.add_column(width=room, justify="right" if to_right else "left", overflow="fold")
+    for column_width, align_right in zip(widths, is_right, strict=True):
+        grid.add_column(
+            width=column_width, justify="right" if align_right else "left", overflow="fold"
+        )
     # `Text` is never read as markup. Our styles travel through rich as metadata.
     grid.add_row(
         *(

@@ -67,10 +67,10 @@ class TargetCommand(FoldingCommand):
         Raises:
             UsageError: `usage`: more than one target is named.
         """
-        options, arguments, literal = self.split(ctx, args)
-        typed = {args[index].partition("=")[0] for index in options}
-        ctx.ensure_object(Output).json |= "--json" in typed  # for the errors below
-        if "--context" in typed - {name for param in self.params for name in param.opts}:
+        options, arguments, literal = self.classify_args(ctx, args)
+        option_names = {args[index].partition("=")[0] for index in options}
+        ctx.ensure_object(Output).json |= "--json" in option_names  # for the errors below
+        if "--context" in option_names - {name for param in self.params for name in param.opts}:
             raise _not_in_kubernetes(ctx)
         argument_count = sum(isinstance(param, click.Argument) for param in self.params)
         if not ctx.allow_interspersed_args:
@@ -81,20 +81,26 @@ class TargetCommand(FoldingCommand):
             targets = positionals
         elif self._needs_target and not targets and len(positionals) > argument_count:
             targets = positionals[:1]
-        named = len(targets) + sum(args[index].partition("=")[0] == OPTION for index in options)
-        if named > 1 and not ctx.resilient_parsing:
+        target_count = len(targets) + sum(
+            args[index].partition("=")[0] == OPTION for index in options
+        )
+        if target_count > 1 and not ctx.resilient_parsing:
             # A misspelled option's value can look like a target: let click report that first.
             self.make_parser(ctx).parse_args([*args])
             raise several_targets(ctx)
-        if not named and not ctx.resilient_parsing:
+        if not target_count and not ctx.resilient_parsing:
             refuse_addresses(args[index] for index in arguments)
-        words = (word for index, word in enumerate(args) if index not in targets)
-        rest = super().parse_args(ctx, [*(f"{OPTION}={args[index]}" for index in targets), *words])
-        if self._needs_target and not (named or "--context" in typed or ctx.resilient_parsing):
+        other_args = (arg for index, arg in enumerate(args) if index not in targets)
+        rest = super().parse_args(
+            ctx, [*(f"{OPTION}={args[index]}" for index in targets), *other_args]
+        )
+        if self._needs_target and not (
+            target_count or "--context" in option_names or ctx.resilient_parsing
+        ):
             raise click.MissingParameter(ctx=ctx, param_hint="'TARGET'", param_type="argument")
         return rest
 
-    def split(self, ctx: click.Context, words: Sequence[str]) -> Positions:
+    def classify_args(self, ctx: click.Context, words: Sequence[str]) -> Positions:
         """Return the indexes of options and positional arguments, skipping option values."""
         options = (param for param in self.get_params(ctx) if isinstance(param, click.Option))
         with_value = {name for param in options if not param.is_flag for name in param.opts}
@@ -172,4 +178,4 @@ def _not_in_kubernetes(ctx: click.Context) -> UsageError:
 
 def announce(output: Output, server: "Reached") -> None:
     """Print to stderr which server is about to be changed, and where its name came from."""
-    output.aside(f"Server: {server.described}")
+    output.info(f"Server: {server.description}")

@@ -35,8 +35,8 @@ def is_terminal(stream: object) -> bool:
 
 def has_color(stream: object) -> bool:
     """Return whether text on `stream` is colored."""
-    is_unwanted = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
-    return is_terminal(stream) and not is_unwanted
+    is_disabled = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
+    return is_terminal(stream) and not is_disabled
 
 
 def columns(stream: object) -> int:

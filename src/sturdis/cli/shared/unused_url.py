@@ -14,9 +14,9 @@ from sturdis.model.target import ClusterRequest, RunningUp, TargetRequest
 
 def announce(output: Output, request: TargetRequest | ClusterRequest) -> None:
     """Explain why REDIS_URL is ignored, as a note for an explicit target or else a warning."""
-    is_typed = isinstance(request, ClusterRequest) or request.address is not None
-    if text := explain(request, os.environ, () if is_typed else running.find()):
-        output.aside(f"Note: {text}") if is_typed else output.warning(text)
+    is_explicit = isinstance(request, ClusterRequest) or request.address is not None
+    if text := explain(request, os.environ, () if is_explicit else running.find()):
+        output.info(f"Note: {text}") if is_explicit else output.warning(text)
 
 
 def warn_of_inherited(output: Output) -> None:
@@ -39,25 +39,27 @@ def explain(
     variable = next((name for name in targets.APPLICATION_VARIABLES if environ.get(name)), None)
     if variable is None:
         return ""
-    unused = f"{variable} is ignored"
+    prefix = f"{variable} is ignored"
     if isinstance(request, ClusterRequest):
-        return f"{unused} because --context selects the server."
+        return f"{prefix} because --context selects the server."
     try:
-        chosen = targets.choose(replace(request, fallbacks=()), environ, found)
+        target = targets.choose(replace(request, fallbacks=()), environ, found)
     except SturdisError:  # either the variable is used as a fallback, or the command fails anyway
         return ""
-    named = _named(environ)
-    if named is not None and _is_same(named, chosen):
+    env_address = _named(environ)
+    if env_address is not None and _is_same(env_address, target):
         return ""
-    if chosen.origin == targets.TYPED:
+    if target.origin == targets.TYPED:
         # Under `up -- COMMAND`, the variable is ours, and only repeats STURDIS_TARGET.
-        is_ours = named is not None and environ.get(TARGET_VARIABLE) == str(named.without_login())
-        return "" if is_ours else f"{unused} because the command line specifies another server."
-    shown = chosen.address.without_login()
-    how = f'"${URL_VARIABLE}"' if variable == URL_VARIABLE else "redis://HOST:PORT"
+        is_ours = env_address is not None and environ.get(TARGET_VARIABLE) == str(
+            env_address.without_login()
+        )
+        return "" if is_ours else f"{prefix} because the command line specifies another server."
+    display_address = target.address.without_login()
+    example = f'"${URL_VARIABLE}"' if variable == URL_VARIABLE else "redis://HOST:PORT"
     return (
-        f"{unused} because {chosen.origin} takes precedence, so this command uses {shown}. To use "
-        f"the other server, set {TARGET_VARIABLE}={how}"
+        f"{prefix} because {target.origin} takes precedence, so this command uses {display_address}. To use "
+        f"the other server, set {TARGET_VARIABLE}={example}"
     )
 
 
@@ -71,16 +73,17 @@ def _named(environ: Mapping[str, str]) -> Address | None:
         return None
 
 
-def _is_same(named: Address, chosen: targets.ResolvedTarget) -> bool:
-    used = chosen.address
-    if named.db != used.db:
+def _is_same(env_address: Address, target: targets.ResolvedTarget) -> bool:
+    target_address = target.address
+    if env_address.db != target_address.db:
         return False
-    if named.path or used.path:
-        return named.path == used.path
-    if named.reaches(used.host, used.port):
+    if env_address.path or target_address.path:
+        return env_address.path == target_address.path
+    if env_address.points_to(target_address.host, target_address.port):
         return True
     # After a failover, the variables set by `sturdis up` still point to the original master.
-    up_server = chosen.running.at if chosen.running else None
-    return up_server is not None and (
-        up_server.answers_at(named) or str(named.without_login()) == up_server.first_url
+    local_server = target.running.at if target.running else None
+    return local_server is not None and (
+        local_server.matches_address(env_address)
+        or str(env_address.without_login()) == local_server.first_url
     )

@@ -11,10 +11,10 @@ from sturdis.errors import UsageError
 
 def heartbeat_url(typed: str | None, variable: str) -> str | None:
     """Return the heartbeat URL, or None if unset. Raises the same errors as `urls`."""
-    given = urls([typed] if typed is not None else [], variable)
-    if given[1:]:
+    url_list = urls([typed] if typed is not None else [], variable)
+    if url_list[1:]:
         raise click.BadParameter("only one URL is allowed.", param_hint="'--heartbeat'")
-    return next(iter(given), None)
+    return next(iter(url_list), None)
 
 
 def urls(typed: Sequence[str], variable: str) -> list[str]:
@@ -25,10 +25,10 @@ def urls(typed: Sequence[str], variable: str) -> list[str]:
     Raises:
         UsageError: `usage`: a file cannot be read, or a value or file is empty.
     """
-    given = []
-    for word in typed or os.environ.get(variable, "").split():
+    url_list = []
+    for value in typed or os.environ.get(variable, "").split():
         try:
-            text = Path(word[1:]).read_text("utf-8-sig") if word.startswith("@") else word
+            text = Path(value[1:]).read_text("utf-8-sig") if value.startswith("@") else value
         except (OSError, ValueError) as error:
             raise _no_url(
                 getattr(error, "strerror", None) or "the file is not a text file"
@@ -38,8 +38,8 @@ def urls(typed: Sequence[str], variable: str) -> list[str]:
             raise _no_url(
                 "the value or file is empty, which can mean that an environment variable is not set"
             )
-        given += lines
-    return given
+        url_list += lines
+    return url_list
 
 
 def _no_url(why: str) -> UsageError:

@@ -22,14 +22,16 @@ def beside(
         MachineError: `machine.no_board`, before any server starts if a package is missing.
     """
     command = board.command(Path())
-    with ExitStack() as running:
+    with ExitStack() as stack:
 
         def notify_and_serve(notice: Notice | ArchiveNotice) -> None:
             notify(notice)
             if isinstance(notice, Ready):
                 address = Address(notice.serving.host, notice.serving.port, password=password)
-                page = running.enter_context(board.Board(command, address))
-                text = f"sturdis: bull-board is running at {page.url}"
-                output.event({"event": "board", "url": page.url}, text, err=beside_command)
+                dashboard = stack.enter_context(board.Board(command, address))
+                text = f"sturdis: bull-board is running at {dashboard.url}"
+                output.print_event(
+                    {"event": "board", "url": dashboard.url}, text, err=beside_command
+                )
 
         yield notify_and_serve

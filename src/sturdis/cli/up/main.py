@@ -146,14 +146,14 @@ def command(
     from sturdis.deploy.up.deployment import UpRequest
     from sturdis.model.spec import load
 
-    texts = {"--data": data, "--server": server, "--bind": bind, "--archive": archive}
-    _refuse_contradictions(texts, ephemeral=ephemeral, adopt=adopt)
+    string_options = {"--data": data, "--server": server, "--bind": bind, "--archive": archive}
+    _refuse_contradictions(string_options, ephemeral=ephemeral, adopt=adopt)
     _refuse_key_without_archive(archive)
-    page = _page_port(watch_port, watch=watch, ephemeral=ephemeral)
+    dashboard_port = _page_port(watch_port, watch=watch, ephemeral=ephemeral)
     if detach:
         _refuse_input(command_line, password_file, spec_file)
         _refuse_board(board)
-        return _detached(output, page)
+        return _detached(output, dashboard_port)
     spec, retention = load.load_with_retention(spec_file, environment)
     request = UpRequest(
         spec=spec, data=data, ephemeral=ephemeral, server=server, port=port, bind=bind, adopt=adopt,
@@ -161,7 +161,7 @@ def command(
         password=_password(password_file), promote=promote,
         keep=retention if keep is None and archive and spec.archive.prove else keep,
     )  # fmt: skip
-    return _run(output, request, board=board, page=page)
+    return _run(output, request, board=board, dashboard_port=dashboard_port)
 
 
 def _page_port(watch_port: int | None, *, watch: bool, ephemeral: bool) -> int | None:
@@ -179,7 +179,7 @@ def _password(file: Path | None) -> str | None:
     return passwords.read_new_password(str(file)) if file else None
 
 
-def _run(output: Output, request: "UpRequest", *, board: bool, page: int | None) -> int:
+def _run(output: Output, request: "UpRequest", *, board: bool, dashboard_port: int | None) -> int:
     """Run the server, and bull-board and `watch` if requested."""
     from sturdis.cli.shared import unused_url
     from sturdis.cli.up import notices as up_notices
@@ -199,14 +199,14 @@ def _run(output: Output, request: "UpRequest", *, board: bool, page: int | None)
         if board:
             from sturdis.cli.up import board as up_board
 
-            serving = up_board.beside(
+            board_context = up_board.beside(
                 output, request.password, notify, beside_command=beside_command
             )
-            notify = stack.enter_context(serving)
-        if page is not None:
+            notify = stack.enter_context(board_context)
+        if dashboard_port is not None:
             from sturdis.cli.up import watch as up_watch
 
-            notify = stack.enter_context(up_watch.beside(output, request, page, notify))
+            notify = stack.enter_context(up_watch.beside(output, request, dashboard_port, notify))
         return run.up(request, notify)
 
 
@@ -215,30 +215,30 @@ def _typed_options() -> Iterator[str]:
     ctx = click.get_current_context()
     for option in ctx.command.params:
         value = ctx.params.get(str(option.name))
-        is_typed = ctx.get_parameter_source(str(option.name)) is ParameterSource.COMMANDLINE
-        if is_typed and value is not None and option.name not in ("detach", "command_line"):
+        is_explicit = ctx.get_parameter_source(str(option.name)) is ParameterSource.COMMANDLINE
+        if is_explicit and value is not None and option.name not in ("detach", "command_line"):
             for item in value if option.multiple else (value,):
                 yield option.opts[0]
                 if item is not True:
                     yield f"{item:f}s" if option.type is AGE else str(item)
 
 
-def _detached(output: Output, page: int | None) -> int:
+def _detached(output: Output, dashboard_port: int | None) -> int:
     """Start the server in the background and print its banner or startup error."""
     from sturdis.cli.up import notices as up_notices
     from sturdis.deploy.up import background
 
     with spinner("Starting Redis"):
-        started = background.start([*_typed_options(), *(["--json"] if output.json else [])])
-    if isinstance(started, background.NotStarted):
-        output.text(started.printed, err=not output.json)
-        return started.status
+        result = background.start([*_typed_options(), *(["--json"] if output.json else [])])
+    if isinstance(result, background.NotStarted):
+        output.text(result.printed, err=not output.json)
+        return result.status
     if output.json:
-        output.value(up_notices.ready_values(started))
+        output.print_json(up_notices.ready_values(result))
     else:
         stop = screen.suggestion("Stop the server:", f"{sturdis()} down")
-        dashboard = f"http://127.0.0.1:{page}" if page else ""
-        output.text(up_notices.banner(started, stop, dashboard=dashboard))
+        dashboard = f"http://127.0.0.1:{dashboard_port}" if dashboard_port else ""
+        output.text(up_notices.banner(result, stop, dashboard=dashboard))
     return OK
 
 
@@ -298,15 +298,15 @@ def _restore_if_empty(output: Output, request: "UpRequest") -> None:
     from sturdis.deploy.up.deployment import folder_of
 
     restore = heal_group if request.spec.topology == "sentinel" else heal
-    healed = restore(folder_of(request), request.archive, show_copying, request.server)
-    if healed and output.json:
-        output.value({"event": "restored", "time_ms": healed.time_ms, "keys": healed.keys})
-    elif healed:
-        moment = shown_time(healed.time_ms)
-        output.aside(
-            f"sturdis: the data was missing, so it was restored from the backup as of {moment}"
+    result = restore(folder_of(request), request.archive, show_copying, request.server)
+    if result and output.json:
+        output.print_json({"event": "restored", "time_ms": result.time_ms, "keys": result.keys})
+    elif result:
+        restore_time = shown_time(result.time_ms)
+        output.info(
+            f"sturdis: the data was missing, so it was restored from the backup as of {restore_time}"
         )
-        if healed.paused and healed.jobs:
+        if result.paused and result.jobs:
             output.warning(
                 "the restored queues are paused",
                 why="the backup is missing the last writes, so finished jobs could run again",
@@ -315,22 +315,24 @@ def _restore_if_empty(output: Output, request: "UpRequest") -> None:
 
 
 def _refuse_contradictions(
-    texts: Mapping[str, str | None], *, ephemeral: bool, adopt: bool
+    string_options: Mapping[str, str | None], *, ephemeral: bool, adopt: bool
 ) -> None:
     """Reject empty option values and incompatible options.
 
     Raises:
         UsageError: `usage`.
     """
-    lasting = [name for name in ("--data", "--archive") if texts[name] is not None]
-    if ephemeral and (adopt or lasting):
+    persistent_options = [
+        name for name in ("--data", "--archive") if string_options[name] is not None
+    ]
+    if ephemeral and (adopt or persistent_options):
         raise UsageError(
             "usage",
-            f"--ephemeral cannot be combined with {'--adopt' if adopt else lasting[0]}",
+            f"--ephemeral cannot be combined with {'--adopt' if adopt else persistent_options[0]}",
             why="--ephemeral creates a new data directory and deletes it on exit",
             do="remove one of the two options",
         )
-    for option, value in texts.items():
+    for option, value in string_options.items():
         if value == "":
             raise UsageError(
                 "usage",

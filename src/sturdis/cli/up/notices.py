@@ -34,16 +34,16 @@ def printing(output: Output, *, beside_command: bool) -> NotifyBoth:
     """Return a callback that prints notices from the server and the backup process."""
     from sturdis.cli.archive import notices as archive_notices
 
-    of_server = (json_notices if output.json else text_notices)(
+    print_server_notice = (json_notices if output.json else text_notices)(
         output, beside_command=beside_command
     )
-    of_archive = archive_notices.printing(output, err=beside_command)
+    print_backup_notice = archive_notices.printing(output, err=beside_command)
 
     def notify(notice: Notice | ArchiveNotice) -> None:
         if isinstance(notice, ArchiveNotice):
-            of_archive(notice)
+            print_backup_notice(notice)
         else:
-            of_server(notice)
+            print_server_notice(notice)
 
     return notify
 
@@ -52,7 +52,7 @@ def json_notices(output: Output, *, beside_command: bool) -> Notify:
     """Return a callback that prints notices as JSON, to stderr if a child command is run."""
 
     def notify(notice: Notice) -> None:
-        output.value(_values(notice), err=beside_command)
+        output.print_json(_values(notice), err=beside_command)
 
     return notify
 
@@ -71,16 +71,16 @@ def text_notices(output: Output, *, beside_command: bool) -> Notify:
                     "Check that the server is safe for BullMQ, in another terminal:",
                     f"{sturdis()} verify",
                 )
-                ending = screen.sections(verify, "Press Ctrl-C to stop the server.")
-                text, to_stderr = banner(serving, ending), False
+                footer = screen.sections(verify, "Press Ctrl-C to stop the server.")
+                text, to_stderr = banner(serving, footer), False
             case supervisor.Ready(serving=serving):
-                running = f"sturdis: Redis is running at {serving.url} ({serving.server})"
+                headline = f"sturdis: Redis is running at {serving.url} ({serving.server})"
                 # With sentinels, the note is about the password.
                 notes = _notes(serving, "sturdis:") if serving.sentinels is None else ""
-                text, to_stderr = screen.lines(running, notes), True
+                text, to_stderr = screen.lines(headline, notes), True
             case _:
                 text, to_stderr = "\n".join(f"sturdis: {line}" for line in _lines(notice)), True
-        loading.done()
+        loading.finish()
         output.text(text, err=to_stderr)
 
     return notify
@@ -91,25 +91,25 @@ class _LoadingProgress:
 
     def __init__(self, output: Output) -> None:
         self._output = output
-        self._printed = 0
+        self._last_printed_percent = 0
 
     def show(self, loaded: int, total: int) -> None:
-        share = min(BAR_STEPS * loaded // max(total, 1), BAR_STEPS)
+        percent = min(BAR_STEPS * loaded // max(total, 1), BAR_STEPS)
         if live.is_available():
             progress.show("Loading data", min(loaded, total), total, "bytes")
-        elif share >= self._printed + PRINTED_STEP:
-            self._printed = share
-            self._output.aside(f"sturdis: loading data: {share}% of {units.human_bytes(total)}")
+        elif percent >= self._last_printed_percent + PRINTED_STEP:
+            self._last_printed_percent = percent
+            self._output.info(f"sturdis: loading data: {percent}% of {units.human_bytes(total)}")
 
-    def done(self) -> None:
-        self._printed = 0
+    def finish(self) -> None:
+        self._last_printed_percent = 0
         progress.clear()
 
 
 def _lines(notice: Notice) -> Iterator[str]:
     match notice:
-        case supervisor.OfMember(member=member, notice=of_member):
-            yield from (f"{member}: {line}" for line in _lines(of_member))
+        case supervisor.OfMember(member=member, notice=member_notice):
+            yield from (f"{member}: {line}" for line in _lines(member_notice))
         case supervisor.Promoted(url=url, seconds=seconds):
             after = f", {seconds:.1f}s after the previous master exited" if seconds else ""
             yield f"{url} is now {paint('the master', 'green', sys.stderr)}{after}"
@@ -134,13 +134,13 @@ def _lines(notice: Notice) -> Iterator[str]:
 
 def _sentence(notice: Notice) -> str:
     match notice:
-        case supervisor.Ended(status=status, wait=wait, last_words=last_words):
+        case supervisor.Ended(status=status, wait=wait, last_words=log_tail):
             exited = paint(f"the server {supervisor.exit_text(status)}", "red", sys.stderr)
-            soon = f"in {wait:.0f}s" if wait else "now"
+            delay_text = f"in {wait:.0f}s" if wait else "now"
             # A killed server logs nothing, so its last log lines are unrelated.
-            lines = [] if status == -SIGKILL else last_words.splitlines()
+            lines = [] if status == -SIGKILL else log_tail.splitlines()
             log = "".join(f"\n{screen.INDENT}{line}" for line in lines)
-            return f"{exited}, restarting {soon}{log}"
+            return f"{exited}, restarting {delay_text}{log}"
         case supervisor.ServesAgain(seconds=seconds):
             return f"the server is {paint('ready again', 'green', sys.stderr)} after {seconds:.2f}s"
         case supervisor.Silent(seconds=seconds):
@@ -226,10 +226,10 @@ def banner(serving: UpServer, following: str, *, dashboard: str = "") -> str:
     """
     untested = "" if serving.tested else "; Sturdis is not tested with this version"
     temporary = " (deleted on exit)" if serving.ephemeral else ""
-    locked = " (password required)" if serving.password_required else ""
+    auth_note = " (password required)" if serving.password_required else ""
     sentinels = serving.sentinels
     facts = [
-        ("Ping", f"{paint('PONG', 'green')}{locked}"),
+        ("Ping", f"{paint('PONG', 'green')}{auth_note}"),
         ("Server", f"{serving.server} ({serving.chosen}{untested})"),
         ("Binary", serving.server_path),
         ("Data", f"{serving.data}{temporary}"),

@@ -35,20 +35,20 @@ def beside(
         UsageError: `usage`, before any server starts if a URL for messages is invalid.
     """
     urls, heartbeat = destinations((), None)
-    every = units.parse_duration(request.spec.monitoring.watch.every)
+    interval = units.parse_duration(request.spec.monitoring.watch.every)
     deployment = deployment_of(
         request.spec, request.spec.monitoring.watch.name or request.spec.name
     )
-    settings = Settings(every, urls, heartbeat, archive=request.archive, deployment=deployment)
-    settings.destinations()
-    with ExitStack() as running:
+    settings = Settings(interval, urls, heartbeat, archive=request.archive, deployment=deployment)
+    settings.create_destinations()
+    with ExitStack() as stack:
 
         def notify_and_watch(notice: Notice | ArchiveNotice) -> None:
             notify(notice)
             if isinstance(notice, Ready):
-                watching = _watching(output, request, settings, notice.serving, port)
+                watcher_context = _watching(output, request, settings, notice.serving, port)
                 try:
-                    running.enter_context(watching)
+                    stack.enter_context(watcher_context)
                 except SturdisError as error:  # no reason to stop the server
                     text = f"monitoring was not started: {error.what}"
                     output.warning(text, why=error.why, do=error.do)
@@ -60,30 +60,33 @@ def beside(
 def _watching(
     output: Output, request: UpRequest, settings: Settings, server: UpServer, port: int
 ) -> Iterator[None]:
-    event = partial(output.event, err=bool(request.command))
+    event = partial(output.print_event, err=bool(request.command))
 
     def show(view: View) -> None:
         if view.told:
-            message = view.deployment.message(view.target, view.told)
-            event({"event": "message", **message.values()}, f"{message.body}\n")
+            message = view.deployment.build_message(view.target, view.told)
+            event({"event": "message", **message.to_dict()}, f"{message.body}\n")
 
     with ExitStack() as stack:
         if server.ephemeral:
             state = stack.enter_context(tempfile.TemporaryDirectory(prefix="sturdis-watch-"))
             settings = replace(settings, state=Path(state))
-        named = replace(settings, name=name_beside_up(server))
+        watcher_settings = replace(settings, name=name_beside_up(server))
         address = str(server.sentinels.addresses[0]) if server.sentinels else server.url
         target = TargetRequest(address, request.password)
-        watcher = stack.enter_context(Watcher(target, request.spec, named, output.warning))
-        page = stack.enter_context(Page(watcher, "127.0.0.1", port))
+        watcher = stack.enter_context(
+            Watcher(target, request.spec, watcher_settings, output.warning)
+        )
+        dashboard = stack.enter_context(Page(watcher, "127.0.0.1", port))
         event(
-            {"event": "watch", "url": page.url}, f"sturdis: the dashboard is running at {page.url}"
+            {"event": "watch", "url": dashboard.url},
+            f"sturdis: the dashboard is running at {dashboard.url}",
         )
         stop = threading.Event()
-        rounds = threading.Thread(target=watcher.run, args=(stop, show), daemon=True)
-        rounds.start()
+        thread = threading.Thread(target=watcher.run, args=(stop, show), daemon=True)
+        thread.start()
         try:
             yield
         finally:
             stop.set()
-            rounds.join(LAST_ROUND_SECONDS)
+            thread.join(LAST_ROUND_SECONDS)

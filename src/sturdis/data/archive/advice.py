@@ -21,24 +21,24 @@ class Advice(Struct, frozen=True):
     """The connection options for the server, such as `--password-file`."""
 
     @classmethod
-    def of(cls, store: str, server: "Reached") -> "Advice":
+    def from_server(cls, store: str, server: "Reached") -> "Advice":
         """Create a builder from a connected server's address and connection options."""
-        return cls.with_commands(store, server.commands, server.name)
+        return cls.from_commands(store, server.commands, server.name)
 
     @classmethod
-    def with_commands(cls, store: str, commands: Commands, name: str) -> "Advice":
+    def from_commands(cls, store: str, commands: Commands, name: str) -> "Advice":
         """Create a builder from `commands`, using `name` as the fallback address."""
         target = "" if commands.context else commands.address or name
         return cls(store, target, commands.archive_options())
 
-    def archive(self, task: str) -> str:
+    def build_archive_command(self, task: str) -> str:
         """Return `sturdis archive TASK TARGET STORE`."""
         target = [self.target] if self.target else []
         return PLAIN.sturdis("archive", task, *self.options, *target, self.store)
 
-    def to_prove(self) -> str:
+    def suggest_restore_test(self) -> str:
         """Return the fix for a restore test that has failed or is overdue."""
-        return f"run a restore test now:\n  {self.archive('prove')}"
+        return f"run a restore test now:\n  {self.build_archive_command('prove')}"
 
 
 def list_losses(advice: Advice) -> str:

@@ -54,21 +54,21 @@ def check(link: Link, queues: Collection[Queue]) -> Checked:
         names = [queue for queue in queues if _has_parents_or_schedulers(masters, queue)]
     if not names:
         return Checked()
-    places = {(queue.base, _database(link, queue)) for queue in names}
+    queue_keys = {(queue.base, _database(link, queue)) for queue in names}
     stuck: dict[Stuck, None] = {}
-    with checking(link, Budget(seconds=CHECK_SECONDS), names) as checked:
-        for problem in checked.report.problems:
+    with checking(link, Budget(seconds=CHECK_SECONDS), names) as result:
+        for problem in result.report.problems:
             queue = problem.queue
             db = _database(link, queue)
             is_stuck = problem.kind in (*OF_PARENTS, Kind.SCHEDULER_DEAD)
-            if not is_stuck or (queue.base, db) not in places:
+            if not is_stuck or (queue.base, db) not in queue_keys:
                 continue
-            place = Queue(queue.prefix, queue.name, db or None)
-            for finding in islice(checked.findings(problem), MAX_RECORDED):
+            normalized_queue = Queue(queue.prefix, queue.name, db or None)
+            for finding in islice(result.findings(problem), MAX_RECORDED):
                 name = to_text(finding.name)
                 is_parent = problem.kind in OF_PARENTS
-                stuck[Stuck("parent" if is_parent else "scheduler", place, name)] = None
-        return Checked([*stuck], checked.report.gaps)
+                stuck[Stuck("parent" if is_parent else "scheduler", normalized_queue, name)] = None
+        return Checked([*stuck], result.report.gaps)
 
 
 def record(store: Store, link: Link, checked: Checked) -> None:
@@ -77,18 +77,18 @@ def record(store: Store, link: Link, checked: Checked) -> None:
     Raises:
         ArchiveError: `archive.store`.
     """
-    earlier = restores.stuck(store)
-    now = [*dict.fromkeys((*_still_stuck(link, earlier), *checked.stuck))]
-    if now != [*earlier]:
-        restores.record_stuck(store, now)
+    previously_stuck = restores.stuck(store)
+    currently_stuck = [*dict.fromkeys((*_still_stuck(link, previously_stuck), *checked.stuck))]
+    if currently_stuck != [*previously_stuck]:
+        restores.record_stuck(store, currently_stuck)
 
 
 def remaining(store: Store, server: Reached) -> list[Stuck]:
     """Return the jobs that earlier restores left stuck and that are still stuck."""
-    if not (recorded := restores.stuck(store)):
+    if not (recorded_jobs := restores.stuck(store)):
         return []
     with server.link() as link:
-        return [*_still_stuck(link, recorded)]
+        return [*_still_stuck(link, recorded_jobs)]
 
 
 def described(stuck: Sequence[Stuck], commands: Commands) -> Iterator[tuple[str, str]]:
@@ -107,7 +107,7 @@ def described(stuck: Sequence[Stuck], commands: Commands) -> Iterator[tuple[str,
 
 
 def _named(stuck: Sequence[Stuck], noun: str) -> str:
-    names = [f"{job.queue.short} {units.printable(job.id)}" for job in stuck]
+    names = [f"{job.queue.short_name} {units.printable(job.id)}" for job in stuck]
     at_least = "at least " if len(stuck) >= MAX_RECORDED else ""
     return f"{at_least}{units.counted(len(stuck), noun)} ({units.listed(names, SHOWN_IDS)})"
 
@@ -117,15 +117,15 @@ def _database(link: Link, queue: Queue) -> int:
 
 
 def _has_parents_or_schedulers(masters: Masters, queue: Queue) -> bool:
-    with keyspace.selected(link := masters.link_of(queue), queue.db):
+    with keyspace.selected(link := masters.get_connection(queue), queue.db):
         sizes = ask(link, [("ZCARD", queue.key(part)) for part in ("waiting-children", "repeat")])
     return any(sizes)
 
 
-def _still_stuck(link: Link, recorded: Sequence[Stuck]) -> Iterator[Stuck]:
+def _still_stuck(link: Link, recorded_jobs: Sequence[Stuck]) -> Iterator[Stuck]:
     with Masters(link) as masters:
-        for job in recorded:
-            with keyspace.selected(master := masters.link_of(job.queue), job.queue.db or 0):
+        for job in recorded_jobs:
+            with keyspace.selected(master := masters.get_connection(job.queue), job.queue.db or 0):
                 is_stuck = _is_waiting if job.kind == "parent" else _has_no_next_job
                 if is_stuck(master, job.queue, to_bytes(job.id)):
                     yield job

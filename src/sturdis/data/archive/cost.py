@@ -36,7 +36,7 @@ class Cost(Struct, frozen=True):
     """The count when all queues are constantly busy, excluding per-job commands."""
 
     @classmethod
-    def of(cls, idle: float, busy: float) -> "Cost":
+    def from_estimates(cls, idle: float, busy: float) -> "Cost":
         """Return an estimate with two significant digits."""
         return cls(round_count(idle), round_count(busy))
 
@@ -77,16 +77,16 @@ class Estimate(Struct, frozen=True):
 
 def of_stream(every: float) -> Estimate:
     """Estimate the daily load of replication mode, given its upload interval in seconds."""
-    busy_every = every / 2  # large segments are cut after half the time
-    is_steady_large = STEADY_BYTES_PER_SECOND * busy_every >= session.BUSY_BYTES
+    busy_interval = every / 2  # large segments are cut after half the time
+    is_steady_large = STEADY_BYTES_PER_SECOND * busy_interval >= session.BUSY_BYTES
     acknowledgements = DAY_SECONDS / session.ACK_SECONDS
-    segment_commands = 2 * DAY_SECONDS / busy_every  # an acknowledgement and an INFO
+    segment_commands = 2 * DAY_SECONDS / busy_interval  # an acknowledgement and an INFO
     return Estimate(
-        commands=Cost.of(acknowledgements, acknowledgements + segment_commands),
+        commands=Cost.from_estimates(acknowledgements, acknowledgements + segment_commands),
         # With few objects, every check lists the whole backup and also reads the lease.
         idle=Requests(listings=CHECKS, reads=LEASE_READS + CHECKS),
-        steady=_estimate_requests(busy_every if is_steady_large else every),
-        busy=_estimate_requests(busy_every),
+        steady=_estimate_requests(busy_interval if is_steady_large else every),
+        busy=_estimate_requests(busy_interval),
     )
 
 

@@ -57,32 +57,34 @@ def status(cluster: Cluster, archiver: Manifest) -> Status | Unseen:
     Raises:
         ClusterError: Permission was denied, the container is not running, or it timed out.
     """
-    archived = task_pod.archived_by({"spec": {"template": archiver}})
+    backup_config = task_pod.archived_by({"spec": {"template": archiver}})
     pod = Ref(POD, archiver["metadata"]["name"], archiver["metadata"]["namespace"])
-    command = ["sturdis", "archive", "status", "--json", archived.target, archived.store]
+    command = ["sturdis", "archive", "status", "--json", backup_config.target, backup_config.store]
     result = streams.run_program(cluster, pod, archive.COMPONENT, command, seconds=SECONDS)
-    return parse_status(result.out, Advice.with_commands(archived.store, cluster.commands, ""))
+    return parse_status(result.out, Advice.from_commands(backup_config.store, cluster.commands, ""))
 
 
 def parse_status(content: bytes, advice: Advice) -> Status | Unseen:
     """Parse the output of `archive status --json`. `advice` builds suggested commands."""
     try:
-        answer = msgspec.json.decode(content, type=_Answer)
+        response = msgspec.json.decode(content, type=_Answer)
     except msgspec.MsgspecError:
         return Unseen("`archive status` in the backup pod returned output that cannot be read")
-    if answer.error:
-        return Unseen(f"{answer.error.what}: {answer.error.why}")
-    faults = answer.faults
+    if response.error:
+        return Unseen(f"{response.error.what}: {response.error.why}")
+    faults = response.faults
     if faults is None:  # older images report only messages, which include the losses
-        of_losses = tuple(map(_old_sentence, answer.losses))
-        sentences = (problem for problem in answer.problems if not problem.startswith(of_losses))
-        faults = tuple(Fault("unknown", sentence) for sentence in sentences)
+        loss_prefixes = tuple(map(_old_sentence, response.losses))
+        messages = (
+            problem for problem in response.problems if not problem.startswith(loss_prefixes)
+        )
+        faults = tuple(Fault("unknown", message) for message in messages)
     return Status(
         summary=(),
-        proof=answer.proof,
+        proof=response.proof,
         faults=faults,
-        losses=[_as_deployed(as_loss(shrinkage, advice), advice) for shrinkage in answer.losses],
-        notes=answer.notes,
+        losses=[_as_deployed(as_loss(shrinkage, advice), advice) for shrinkage in response.losses],
+        notes=response.notes,
         advice=advice,
         values={},
     )
@@ -97,7 +99,7 @@ def _old_sentence(loss: Shrinkage) -> str:
             f"{loss.keys_before} at {when}"
         )
     count = sum(missing.jobs for missing in loss.queues)
-    names = units.listed([missing.name.short for missing in loss.queues], 5)
+    names = units.listed([missing.name.short_name for missing in loss.queues], 5)
     jobs = f"{units.counted(count, 'job')} of {names}, which the archive holds at {when}"
     return f"since {_OLD_EVENTS[loss.cause]} lacks {jobs}"
 
@@ -107,7 +109,7 @@ def _as_deployed(loss: Loss, advice: Advice) -> Loss:
 
     This machine may not have access to the backup location.
     """
-    into = (advice.target, *advice.options)
-    restore = restore_command(advice.store, loss.named_queues, into, (loss.point, "--only"))
+    target_args = (advice.target, *advice.options)
+    restore = restore_command(advice.store, loss.named_queues, target_args, (loss.point, "--only"))
     accept = PLAIN.sturdis("archive", "accept", *advice.options, "--to", loss.point)
     return msgspec.structs.replace(loss, advice=alternatives(restore, accept))

@@ -58,7 +58,7 @@ def _whole(parts: Sequence[Loss]) -> Loss:
     queues = tuple(dict.fromkeys(queue for part in parts for queue in part.queues))
     jobs = sum(part.jobs or 0 for part in parts)
     cause = "an eviction or a DEL" if first.kind == IN_STREAM else "an eviction"
-    names = units.listed([queue.short for queue in queues], SHOWN_QUEUES)
+    names = units.listed([queue.short_name for queue in queues], SHOWN_QUEUES)
     description = (
         f"{cause} that began at {shown_time(first.time_ms)} deleted "
         f"{units.counted(jobs, 'job')} from {names}"

@@ -127,7 +127,7 @@ class Status(Struct, frozen=True, kw_only=True):
         stuck = (f"{problem}: {fix}" for problem, fix in self.stuck_problems)
         return [*map(str, self.faults), *losses, *stuck]
 
-    def habits(self) -> Iterator[str]:
+    def iter_drain_hints(self) -> Iterator[str]:
         """Yield advice for the queues that were emptied repeatedly."""
         emptying = (loss for loss in self.losses if loss.kind in EMPTYING)
         emptied = Counter(queue.base for loss in emptying for queue in loss.queues)

@@ -54,7 +54,7 @@ def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -
     values = {RECIPIENTS_VARIABLE: ",".join(recipients)} if recipients else {}
     if paths := [_absolute(file) for file in files]:
         values[KEY_FILE_VARIABLE] = os.pathsep.join(paths)
-    before = {name: os.environ.get(name) for name in values}
+    previous = {name: os.environ.get(name) for name in values}
     if values:
         load({**os.environ, **values})  # so that a mistake is found before anything has started
     os.environ.update(values)
@@ -62,7 +62,7 @@ def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -
         with in_advice(paths, recipients):
             yield
     finally:
-        for name, value in before.items():
+        for name, value in previous.items():
             if value is None:
                 os.environ.pop(name, None)
             else:
@@ -72,17 +72,17 @@ def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -
 @contextlib.contextmanager
 def in_advice(paths: Sequence[str], public_keys: Sequence[str] = ()) -> Iterator[None]:
     """Add key files and recipients to the commands that are suggested during the block."""
-    before = [*commands.key_options]
+    previous = [*commands.key_options]
     files = (("--key-file", path) for path in paths)
     # The variable may have been set for this command alone.
     recipient_options = (
         ("--recipient", key) for key in (*public_keys, *(recipients() if paths else ()))
     )
-    commands.key_options[:] = dict.fromkeys((*before, *files, *recipient_options))
+    commands.key_options[:] = dict.fromkeys((*previous, *files, *recipient_options))
     try:
         yield
     finally:
-        commands.key_options[:] = before
+        commands.key_options[:] = previous
 
 
 def _absolute(file: str | os.PathLike[str]) -> str:
@@ -179,8 +179,10 @@ def _secrets(source: str, text: str) -> dict[str, str]:
         if line.startswith("#"):
             continue
         try:
-            for word in line.split():  # values in a .env file are limited to one line
-                by_public_key[str(pyrage.x25519.Identity.from_str(word).to_public())] = word
+            for secret_key in line.split():  # values in a .env file are limited to one line
+                by_public_key[str(pyrage.x25519.Identity.from_str(secret_key).to_public())] = (
+                    secret_key
+                )
         except (pyrage.IdentityError, UnicodeError):
             kind = "a public key" if line.startswith("age1") else "unrecognized text"
             why = f"line {number} is {kind}, not a secret key (AGE-SECRET-KEY-1…)"
@@ -197,17 +199,19 @@ def _recipient(text: str) -> str:
     try:
         return str(pyrage.x25519.Recipient.from_str(text))
     except (pyrage.RecipientError, UnicodeError):
-        do = "pass a public key. To print the public key of a key file, run:\n  age-keygen -y FILE"
-        raise _unusable(f"the recipient {text}", "it is not a public key (age1…)", do) from None
+        advice = (
+            "pass a public key. To print the public key of a key file, run:\n  age-keygen -y FILE"
+        )
+        raise _unusable(f"the recipient {text}", "it is not a public key (age1…)", advice) from None
 
 
 def _refuse_secret(source: str, text: str) -> None:
     if "AGE-SECRET-KEY-" in text.upper():
-        do = (
+        advice = (
             f"pass the secret key in a file or in {KEY_VARIABLE}. A recipient is a public key, "
             "which starts with age1"
         )
-        raise _unusable(source, "it is a secret key", do)
+        raise _unusable(source, "it is a secret key", advice)
 
 
 def _empty(name: str) -> UsageError:
@@ -215,5 +219,5 @@ def _empty(name: str) -> UsageError:
     return _unusable(name, why, "provide a value, or remove the setting for an unencrypted backup")
 
 
-def _unusable(source: str, why: str, do: str = _MAKE_ONE) -> UsageError:
-    return UsageError("usage.key", f"cannot use {source}", why=why, do=do)
+def _unusable(source: str, why: str, advice: str = _MAKE_ONE) -> UsageError:
+    return UsageError("usage.key", f"cannot use {source}", why=why, do=advice)

@@ -95,7 +95,7 @@ class SegmentHead(Struct, frozen=True):
     clock_ms: int | UnsetType = UNSET
     """The backup process's actual clock time, if it had been set back to before `time_ms`."""
 
-    def line(self) -> bytes:
+    def encode_line(self) -> bytes:
         """Return the encoded header line."""
         return HEAD + msgspec.json.encode(self) + b"\r\n"
 
@@ -132,7 +132,7 @@ class SnapshotRecord(Struct, frozen=True):
     """At a chain's start, the number of INCR calls since the server started, if reported."""
 
     @property
-    def link(self) -> "ChainEnd":
+    def chain_end(self) -> "ChainEnd":
         """The offset and hash that the next segment must continue."""
         return ChainEnd(self.offset, self.chained)
 
@@ -155,7 +155,7 @@ class Proof(Struct, frozen=True):
     lacks_server: bool = False
     """Whether the test failed because no installed server could load the archive."""
 
-    def fails(self, chain: str) -> bool:
+    def has_failed_for(self, chain: str) -> bool:
         """Return whether the test failed for this chain, ignoring damage in other chains."""
         return bool(self.differences) and self.damaged_chain in ("", chain)
 
@@ -249,7 +249,7 @@ class SegmentObject(Struct, frozen=True, order=True):
         return self.place.number
 
     @property
-    def behind(self) -> int:
+    def next_number(self) -> int:
         """The number of the segment that follows."""
         return self.place.number + self.count
 
@@ -267,7 +267,7 @@ class Chain(Struct, frozen=True):
     """The objects with segments, in order and without duplicates."""
 
     @property
-    def begun_ms(self) -> int:
+    def started_ms(self) -> int:
         """The time of its full resync."""
         return _milliseconds(self.name)
 
@@ -276,15 +276,15 @@ class Chain(Struct, frozen=True):
         """The shortened replication ID at its start."""
         return self.name.rpartition("-")[2]
 
-    def segment(self, stored: SegmentObject) -> str:
+    def segment_name(self, stored: SegmentObject) -> str:
         """Return the name of an object with segments."""
         return f"{self.name}/{stored}"
 
-    def snapshot(self, place: Place) -> str:
+    def snapshot_name(self, place: Place) -> str:
         """Return the name of a snapshot's object."""
         return f"{self.name}/{place}{SNAPSHOT}"
 
-    def record(self, place: Place) -> str:
+    def record_name(self, place: Place) -> str:
         """Return the name of the object that describes a snapshot."""
         return f"{self.name}/{place}{RECORD}"
 
@@ -293,13 +293,13 @@ class Chain(Struct, frozen=True):
         """The latest position in an object name: a snapshot, or the start of a segment."""
         return max((*self.snapshots, *(stored.place for stored in self.segments)))
 
-    def missing(self) -> tuple[int, ...]:
+    def find_missing_segments(self) -> tuple[int, ...]:
         """Return the numbers of missing segments before the last stored one."""
         gaps: list[int] = []
-        following = self.snapshots[0].number if self.snapshots else 1
+        next_number = self.snapshots[0].number if self.snapshots else 1
         for stored in self.segments:
-            gaps += range(following, stored.number)
-            following = max(following, stored.behind)
+            gaps += range(next_number, stored.number)
+            next_number = max(next_number, stored.next_number)
         return tuple(gaps)
 
 
@@ -314,8 +314,8 @@ class Part(Struct, frozen=True):
 
 def parse(name: str, size: int = 0) -> Part | None:
     """Parse an object's name; None if it is not part of a chain."""
-    if begun := _BEGUN.fullmatch(name):
-        return Part(begun[1], BEGUN, SegmentObject(Place(0, 0, 0)))
+    if start_match := _BEGUN.fullmatch(name):
+        return Part(start_match[1], BEGUN, SegmentObject(Place(0, 0, 0)))
     if not (match := _NAME.fullmatch(name)):
         return None
     place = Place(int(match["number"]), int(match["offset"]), _milliseconds(match["time"]))
@@ -345,12 +345,12 @@ def _chain(name: str, parts: Iterable[Part]) -> Chain:
         kinds[part.kind].append(part.stored)
     records = {stored.place for stored in kinds[RECORD]}
     snapshots = sorted(stored.place for stored in kinds[SNAPSHOT] if stored.place in records)
-    following = snapshots[0].number if snapshots else 0
+    next_number = snapshots[0].number if snapshots else 0
     segments: list[SegmentObject] = []
     for stored in sorted(kinds[SEGMENT], key=lambda entry: (entry.number, -entry.count)):
-        if stored.behind > following:
+        if stored.next_number > next_number:
             segments.append(stored)
-            following = stored.behind
+            next_number = stored.next_number
     return Chain(name, tuple(snapshots), tuple(segments))
 
 
@@ -384,17 +384,17 @@ def split_stream(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[bytes, Se
     Raises:
         ArchiveError: `archive.damaged`.
     """
-    source, buffer, at = iter(chunks), bytearray(), 0
+    source, buffer, offset = iter(chunks), bytearray(), 0
 
     def fill(size: int) -> int:
         while len(buffer) < size and (chunk := next(source, None)) is not None:
             buffer.extend(chunk)
         return len(buffer)
 
-    while fill(LONGEST_HEAD) or not at:
+    while fill(LONGEST_HEAD) or not offset:
         end = buffer.find(b"\r\n", 0, LONGEST_HEAD) + 2
         if end < len(HEAD) or not buffer.startswith(HEAD):
-            raise damaged(name, f"no segment starts at byte {at}")
+            raise damaged(name, f"no segment starts at byte {offset}")
         line = bytes(buffer[:end])
         try:
             head = msgspec.json.decode(line[len(HEAD) :], type=SegmentHead)
@@ -405,7 +405,7 @@ def split_stream(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[bytes, Se
             raise damaged(name, "it is truncated")
         body = bytes(memoryview(buffer)[end:size])
         del buffer[:size]
-        at += size
+        offset += size
         yield line, head, body
 
 

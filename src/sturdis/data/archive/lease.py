@@ -153,7 +153,7 @@ class Lease:
         return self._is_written and not self.is_lost
 
     @property
-    def proofs(self) -> Schedule | None:
+    def restore_test_schedule(self) -> Schedule | None:
         """The schedule of test restores in the record."""
         return self._record.proofs if self._record else None
 
@@ -179,17 +179,17 @@ class Lease:
             if self._record is not None:
                 return False
             try:
-                before = read(self._store) or ArchiverRecord()
+                previous = read(self._store) or ArchiverRecord()
             except ArchiveError as error:
                 if error.code == "archive.store":
                     raise
-                before = ArchiverRecord()  # such as one for a key that was replaced
+                previous = ArchiverRecord()  # such as one for a key that was replaced
             # Keep the predecessor's schedule until this archiver is admitted.
-            record = replace(before, id=secrets.token_hex(8), generation=before.generation + 1)
+            record = replace(previous, id=secrets.token_hex(8), generation=previous.generation + 1)
             self._write(replace(record, answers="", is_running=True, chain=""))
-            return before.is_running and self._is_written
+            return previous.is_running and self._is_written
 
-    def await_answer(self, stop: Event) -> None:
+    def wait_for_conflict(self, stop: Event) -> None:
         """Give the previous lease holder time to reassert its claim.
 
         Raises:
@@ -202,16 +202,16 @@ class Lease:
     def confirm(self) -> None:
         """Reread the record, and raise `archive.other_writer` if the lease is lost."""
         self._poll()
-        self.require()
+        self.raise_if_lost()
 
-    def require(self) -> None:
+    def raise_if_lost(self) -> None:
         """Raise `archive.other_writer` if another process holds the lease."""
         if self.is_lost:
             raise other_writer(
                 self._store, "the other process is still running, and continues the backup"
             )
 
-    def promise(
+    def publish_schedule(
         self,
         chain: str,
         every: float,
@@ -222,11 +222,13 @@ class Lease:
         """Record the chain, the segment and restore test intervals, and the retention period."""
         with self._lock:
             if (record := self._record) is not None:
-                proofs = schedule.continued(record.proofs, proof_seconds, clock.now_ms(), keep)
+                test_schedule = schedule.continued(
+                    record.proofs, proof_seconds, clock.now_ms(), keep
+                )
                 record = replace(record, chain=chain, every_ms=round(1000 * every), target=target)
-                self._write(replace(record, proofs=proofs, expect=self._expect))
+                self._write(replace(record, proofs=test_schedule, expect=self._expect))
 
-    def record_round(self, failure: str, seconds: float = 0.0) -> None:
+    def record_restore_test(self, failure: str, seconds: float = 0.0) -> None:
         """Record why a scheduled test restore could not run, or how long it took."""
         with self._lock, suppress(SturdisError):
             if self._record is None or self._record.proofs is None:
@@ -235,18 +237,18 @@ class Lease:
             if failure:
                 with suppress(ArchiveError):
                     last = segments.last_proof(self._store)
-            proofs = replace(self._record.proofs, took_ms=60_000 * int(seconds / 60))
-            self._write(replace(self._record, proofs=proofs.failed(failure, last)))
+            test_schedule = replace(self._record.proofs, took_ms=60_000 * int(seconds / 60))
+            self._write(replace(self._record, proofs=test_schedule.with_failure(failure, last)))
 
     def record_unread(self, unread: str) -> None:
         """Record the data an export could not read, or clear it with an empty string."""
-        self._amend(unread=unread)
+        self._update_record(unread=unread)
 
     def record_failure(self, failure: str) -> None:
         """Record why an export has just failed."""
-        self._amend(failure=failure, failed_ms=clock.now_ms())
+        self._update_record(failure=failure, failed_ms=clock.now_ms())
 
-    def _amend(self, **changes: object) -> None:
+    def _update_record(self, **changes: object) -> None:
         with self._lock, suppress(SturdisError):
             self.claim()
             if self._record is not None:

@@ -39,7 +39,7 @@ def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logge
     store = open_store(address)
     for chain in _openable(store, segments.chains(store)):
         for segment in segments.read_segments(store, chain, chain.segments):
-            yield from (logged for _offset, logged in _logged(segment) if wanted(logged.command))
+            yield from (entry for _offset, entry in _logged(segment) if wanted(entry.command))
 
 
 def _openable(store: Store, chains: Sequence[Chain]) -> Iterator[Chain]:
@@ -47,9 +47,9 @@ def _openable(store: Store, chains: Sequence[Chain]) -> Iterator[Chain]:
     yield from encryption.openable(store, chains)
     for chain in chains:
         if period := encryption.locked(store, chain.name):
-            why, do = key_periods.lacking(period), key_periods.ADD_KEY
+            why, advice = key_periods.lacking(period), key_periods.ADD_KEY
             raise ArchiveError(
-                "archive.key", f"{chain.name} is missing from the log", why=why, do=do
+                "archive.key", f"{chain.name} is missing from the log", why=why, do=advice
             )
 
 
@@ -74,7 +74,7 @@ def find_events(
 
 
 def _accidents_of(index: Index, chain: Chain, read: accident_index.Read) -> Iterator[Event]:
-    traces = index.counted(chain, index.traces(chain, read), ACCIDENTS)
+    traces = index.add_job_counts(chain, index.iter_traces(chain, read), ACCIDENTS)
     return (event for event in deletions.grouped(traces) if event.kind in ACCIDENTS)
 
 
@@ -96,18 +96,18 @@ def summarised(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterato
     store = open_store(address)
     chains, index = segments.chains(store), Index(store)
     for chain in _openable(store, chains):
-        ahead = _accidents_of(index, chain, lambda part: segments.read_intact(store, part))
-        event, detector = next(ahead, None), Detector()
+        upcoming = _accidents_of(index, chain, lambda part: segments.read_intact(store, part))
+        event, detector = next(upcoming, None), Detector()
         for segment in segments.read_segments(store, chain, chain.segments):
             hidden = {
                 unit.offset
                 for unit in units(segment)
-                if any(deletion.kind != "remove" for deletion in detector.deletions(unit))
+                if any(deletion.kind != "remove" for deletion in detector.find_deletions(unit))
             }
-            for offset, logged in _logged(segment):
+            for offset, entry in _logged(segment):
                 while event and event.offset <= offset:
                     hidden.add(event.offset)
                     yield event
-                    event = next(ahead, None)
-                if offset not in hidden and wanted(logged.command):
-                    yield logged
+                    event = next(upcoming, None)
+                if offset not in hidden and wanted(entry.command):
+                    yield entry

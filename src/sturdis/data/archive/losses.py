@@ -114,7 +114,7 @@ class LostQueue(Struct, omit_defaults=True):
         else:
             self.by_id[saved_id(job, timestamp)] = timestamp
 
-    def see(self, job: bytes, timestamp: int) -> None:
+    def mark_present(self, job: bytes, timestamp: int) -> None:
         """Record that the server has a job, so that it is no longer missing."""
         if scheduler := scheduler_of(job):
             self.schedulers.discard(scheduler)
@@ -131,10 +131,10 @@ class LostQueue(Struct, omit_defaults=True):
         if not self.by_timestamp[timestamp]:
             del self.by_timestamp[timestamp]
 
-    def see_marks(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
-        """Process fields of the hash `MARKS`. Call it before `see` for the same jobs."""
+    def apply_restore_markers(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
+        """Process fields of the hash `MARKS`. Call it before `mark_present` for the same jobs."""
         for job in self.marks.read(fields):
-            self.see(*job)
+            self.mark_present(*job)
 
     def clear(self) -> None:
         """Mark all lost jobs as restored."""
@@ -228,15 +228,15 @@ def events_since(
     """
     has_entry = False
     is_complete = is_untrimmed
-    later = []
+    later_events = []
     for entry, fields in entries:
         has_entry |= entry == since
         is_complete |= entry <= since
         if entry > since:
             kind = to_text(fields.get(b"event", b""))
-            later.append(Event("-".join(map(str, entry)), kind, fields.get(b"jobId"), {}))
-    was_cleaned = any(event.kind == "cleaned" for event in later)
-    return Events(has_entry, is_complete, ended(later if is_complete else ()), was_cleaned)
+            later_events.append(Event("-".join(map(str, entry)), kind, fields.get(b"jobId"), {}))
+    was_cleaned = any(event.kind == "cleaned" for event in later_events)
+    return Events(has_entry, is_complete, ended(later_events if is_complete else ()), was_cleaned)
 
 
 class Comparison(Struct, kw_only=True):
@@ -265,12 +265,12 @@ class Comparison(Struct, kw_only=True):
     """Whether such a job was not due yet, so that no worker can have run it."""
 
     @property
-    def went_on(self) -> bool:
+    def is_continuous(self) -> bool:
         """Whether its event stream continues from before the gap."""
         return self.events is not None and self.events.has_entry
 
     @property
-    def went_back(self) -> bool:
+    def was_rolled_back(self) -> bool:
         """Whether the queue was definitely deleted or rolled back."""
         lacks_event = self.events is not None and self.events.is_complete
         signs = (
@@ -280,7 +280,7 @@ class Comparison(Struct, kw_only=True):
             self.lacks_future_job,
             lacks_event,
         )
-        return not self.went_on and any(signs)
+        return not self.is_continuous and any(signs)
 
 
 def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[Queue, Verdict]:
@@ -291,7 +291,7 @@ def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[
         is_same_history: Whether the server has kept its replication ID, and so has not restarted.
     """
     has_old_data = is_same_history or any(
-        comparison.survivors or comparison.went_on for comparison in queues.values()
+        comparison.survivors or comparison.is_continuous for comparison in queues.values()
     )
     # If the server kept its data, treat these as temporary queues that were obliterated after use.
     done = {
@@ -299,41 +299,44 @@ def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[
         for queue, comparison in queues.items()
         if comparison.had_only_finished and has_old_data
     }
-    went_back = any(
-        comparison.went_back for queue, comparison in queues.items() if queue not in done
+    was_rolled_back = any(
+        comparison.was_rolled_back for queue, comparison in queues.items() if queue not in done
     )
     verdicts: dict[Queue, Verdict] = {}
     for queue, comparison in queues.items():
         verdicts[queue], reason = _verdict(
-            comparison, is_done=queue in done, has_old_data=has_old_data, any_went_back=went_back
+            comparison,
+            is_done=queue in done,
+            has_old_data=has_old_data,
+            any_rolled_back=was_rolled_back,
         )
         logger.debug("%s after a gap in the backup: %s, because %s", queue, verdicts[queue], reason)
     return verdicts
 
 
 def _verdict(
-    queue: Comparison, *, is_done: bool, has_old_data: bool, any_went_back: bool
+    queue: Comparison, *, is_done: bool, has_old_data: bool, any_rolled_back: bool
 ) -> tuple[Verdict, str]:
     """Return the verdict on one queue, and the reason for the debug log."""
     if queue.was_drained:
         return "lost", "its events are complete, but jobs are gone without one"
-    if queue.went_on:
+    if queue.is_continuous:
         return "intact", "its events continue from before the gap"
     if not queue.gone:
         return "intact", "no job is gone"
     if is_done:
         return "intact", "it had only finished jobs"
-    if queue.went_back:
+    if queue.was_rolled_back:
         return "lost", "it was deleted or rolled back"
 
     # The queue itself proves nothing, so the rest of the server decides.
     if has_old_data:
-        if any_went_back:
+        if any_rolled_back:
             return "unknown", "the server kept some data, but another queue went back"
         if queue.lacks_newer_job:
             return "unknown", "it keeps no events, and its newest jobs are gone"
         return "intact", "the server kept its data"
-    if any_went_back:
+    if any_rolled_back:
         return "lost", "no older data is left, and another queue went back"
     if queue.lacks_job_not_due:
         return "lost", "no older data is left, and a job is gone that was not due yet"
@@ -351,9 +354,9 @@ def came_back(
     if is_same_history or any(queue.was_drained for queue in comparisons):
         return ""
     # A deleted queue keeps no job, and another server has none of this one's jobs.
-    if has_older_events or any(queue.went_back and queue.survivors for queue in comparisons):
+    if has_older_events or any(queue.was_rolled_back and queue.survivors for queue in comparisons):
         return "older"
-    return "" if any(queue.survivors or queue.went_on for queue in comparisons) else "empty"
+    return "" if any(queue.survivors or queue.is_continuous for queue in comparisons) else "empty"
 
 
 def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
@@ -371,11 +374,11 @@ def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
         matches = [queue for queue in queues if queue.base == base]
         matches = matches or [queue for queue in queues if queue.name == name]
         if not matches:
-            listed = units.listed([queue.short for queue in queues], 8)
+            queue_names = units.listed([queue.short_name for queue in queues], 8)
             raise UsageError(
                 "usage",
                 f"the backup has recorded no lost jobs for {name}, so nothing was acknowledged",
-                why=f"it only has lost jobs for {listed}",
+                why=f"it only has lost jobs for {queue_names}",
                 do=f"pass one of the queues that `{sturdis()} archive status` lists",
             )
         selected.update(matches)
@@ -455,13 +458,13 @@ def restore_command(
     store: str, queues: Sequence[Queue], into: Sequence[str], to: Sequence[str]
 ) -> str:
     """Build a restore command. `into` and `to` are the arguments for `--into` and `--to`."""
-    which = _queue_options(queues) or ["--all-queues"]
-    return commands.restore(store, which, into, to)
+    queue_args = _queue_options(queues) or ["--all-queues"]
+    return commands.restore(store, queue_args, into, to)
 
 
 def _queue_options(queues: Sequence[Queue]) -> list[str]:
     bases = dict.fromkeys(queue.base for queue in queues)
-    return [word for base in bases for word in ("--queue", base)]
+    return [arg for base in bases for arg in ("--queue", base)]
 
 
 def alternatives(restore: str, accept: str) -> str:

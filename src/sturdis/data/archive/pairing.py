@@ -22,11 +22,11 @@ class Pairing(Struct, frozen=True):
     is_ambiguous: bool = False
     """Whether several stored databases could be meant. None of them is then restored."""
 
-    def restores(self, db: int) -> bool:
+    def should_restore(self, db: int) -> bool:
         """Return whether a restore covers a stored database."""
         return self.from_db in (None, db)
 
-    def compared_in(self, db: int) -> int:
+    def get_comparison_db(self, db: int) -> int:
         """Return the live database to compare a backed-up database against."""
         if self.is_source or self.into_db is None or db != self.from_db:
             return db

@@ -92,9 +92,11 @@ def remove_expired(
             why = f"is of another server, {address}" if address else "cannot be read"
             if foreign := tuple(name for name in expired if name.startswith(f"{candidate.name}/")):
                 exempt += (Kept(f"{candidate.name} {why}", foreign),)
-    staying = {name for group in exempt for name in group.objects}
+    retained_names = {name for group in exempt for name in group.objects}
     uncertain = tuple(f"{loss.held_chain}/" for loss in open_losses if loss.unknown)
-    names = tuple(name for name in expired if not (name in staying or name.startswith(uncertain)))
+    names = tuple(
+        name for name in expired if not (name in retained_names or name.startswith(uncertain))
+    )
     plan = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by, exempt)
     if names and not dry_run:
         for _chunk in segments.read_snapshot(store, chain, snapshot, record):
@@ -120,7 +122,7 @@ def unreadable(store: Store, names: Iterable[str]) -> tuple[Kept, ...]:
 
 def _address(store: Store, chain: Chain) -> str | None:
     """Return the address of a chain's server; None if no record of its snapshots can be read."""
-    for place in chain.snapshots:
+    for position in chain.snapshots:
         with suppress_codes(*UNREADABLE):
-            return segments.read_record(store, chain, place).address
+            return segments.read_record(store, chain, position).address
     return None

@@ -89,33 +89,33 @@ def run(
         AccessError: It refuses the login.
         ArchiveError: The store or the server refuses, or another archiver writes there.
     """
-    store, reached = open_store(address), at_address(target, reads_only=True)
-    reached.require_one_server("archive run", FOR_A_CLUSTER)
+    store, server = open_store(address), at_address(target, reads_only=True)
+    server.require_one_server("archive run", FOR_A_CLUSTER)
     if refuse_stale_snapshot:
-        stale_snapshot.refuse_new_backup(reached.address, store)
-    find, notify = _server_finder(reached, max_loss), with_limits(notify)
+        stale_snapshot.refuse_new_backup(server.address, store)
+    find, notify = _server_finder(server, max_loss), with_limits(notify)
     if max_loss is not None:
-        require_bound(reached.address, max_loss)
+        require_bound(server.address, max_loss)
         notify = with_recheck(notify, lambda: archiver.address, max_loss)
     for attempt, may_wait in enumerate(_turns(store, stop, patience, notify)):
         archiver: Archiver = Archiver(
-            reached.address, store, _without_greetings(notify) if attempt else notify, every=every,
+            server.address, store, _without_greetings(notify) if attempt else notify, every=every,
             claimed=_last_chain(store) if adopt else "", max_loss=max_loss, find_server=find,
-            advice=Advice.of(str(store), reached), expect=expect,
+            advice=Advice.from_server(str(store), server), expect=expect,
         )  # fmt: skip
         if _has_run(archiver, stop, maintenance, beat, may_wait=may_wait):
             return
 
 
 def _turns(
-    store: Store, stop: Event, patience: float, notify: Callable[[Notice], None]
+    store: Store, stop: Event, timeout: float, notify: Callable[[Notice], None]
 ) -> Iterator[bool]:
     """Yield before each attempt to claim the store. The value is True if time remains."""
-    deadline, is_first = time.monotonic() + patience, True
+    deadline, is_first = time.monotonic() + timeout, True
     while not stop.is_set():
         yield time.monotonic() < deadline
         if is_first:
-            notify(Waiting(patience))
+            notify(Waiting(timeout))
             is_first = False
         lease.await_release(store, stop, min(CLAIM_SECONDS, deadline - time.monotonic()))
 
@@ -147,15 +147,15 @@ def _last_chain(store: Store) -> str:
     return next((chain.name for chain in reversed(chains) if chain.snapshots), "")
 
 
-def _server_finder(reached: Reached, max_loss: float | None) -> Callable[[], Address] | None:
+def _server_finder(server: Reached, max_loss: float | None) -> Callable[[], Address] | None:
     """Return a function that finds the server to follow, if a failover can change it."""
-    if reached.kind != "sentinel":
+    if server.kind != "sentinel":
         return None
 
     def find_master() -> Address:  # falls back to the last known master if no sentinel responds
-        nonlocal reached
-        reached = replace(reached, address=failover.current_address(reached))
-        return reached.address
+        nonlocal server
+        server = replace(server, address=failover.current_address(server))
+        return server.address
 
     return find_master if max_loss else ReplicaChoice(find_master, only_if_counted=True)
 
@@ -178,9 +178,11 @@ def accept_losses(
     open_losses = shrinkage.listed(store, segments.chains(store), shrinkage.reviewed(store))
     losses.require_point(point, [loss.position for loss in open_losses])
     open_losses = [loss for loss in open_losses if point in (None, loss.position)]
-    chosen = losses.chosen((queue.name for loss in open_losses for queue in loss.queues), queues)
+    selected_queues = losses.chosen(
+        (queue.name for loss in open_losses for queue in loss.queues), queues
+    )
     for loss in open_losses:
-        selected = tuple(queue for queue in loss.queues if queue.name in chosen)
+        selected = tuple(queue for queue in loss.queues if queue.name in selected_queues)
         if selected or not queues:
             shrinkage.accept(store, loss, [queue.name for queue in selected])
             accepted.append(structs.replace(loss, queues=selected or loss.queues))

@@ -30,17 +30,17 @@ class Schedule(Struct, frozen=True):
     keep_ms: int = 0
     """The retention period applied after each restore test, or 0 to disable pruning."""
 
-    def failed(self, failure: str, last: Proof | None) -> "Schedule":
+    def with_failure(self, failure: str, last: Proof | None) -> "Schedule":
         """Return a copy that records a failure after the restore test `last`."""
         return replace(self, failure=failure, failed_after_ms=last.time_ms if last else 0)
 
-    def problem(self, last: Proof | None, now_ms: int) -> str:
+    def describe_problem(self, last: Proof | None, now_ms: int) -> str:
         """Return the reason restore tests are not running, or an empty string if they are."""
-        proven_ms = last.time_ms if last else 0
-        if self.failure and proven_ms <= self.failed_after_ms:
+        tested_ms = last.time_ms if last else 0
+        if self.failure and tested_ms <= self.failed_after_ms:
             return f"the scheduled restore test cannot run, so nothing is pruned: {self.failure}"
         # Allow one missed test, since a brief server or store outage can cause that.
-        since_ms = max(self.since_ms, proven_ms)
+        since_ms = max(self.since_ms, tested_ms)
         if now_ms <= since_ms + 2 * (self.every_ms + self.took_ms) + GRACE_MS:
             return ""
         return (
@@ -66,9 +66,9 @@ def failure_of(error: SturdisError) -> str:
     if error.code in TRANSIENT:
         return ""
     # This is stored, and the error's own advice may be a command that runs only where it arose.
-    remedy = "read the log of the backup process"
+    advice = "read the log of the backup process"
     if isinstance(error, ServerError) or error.code in _NEEDING_A_SERVER:
-        remedy = _NO_SERVER
+        advice = _NO_SERVER
     elif error.code == "target.not_allowed":
-        remedy = error.do  # lists the required permissions
-    return " ".join(f"{error.what}: {error.why}. {units.capitalized(remedy)}".split())
+        advice = error.do  # lists the required permissions
+    return " ".join(f"{error.what}: {error.why}. {units.capitalized(advice)}".split())

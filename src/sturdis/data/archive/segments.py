@@ -53,7 +53,7 @@ def packed_segment(head: SegmentHead, body: bytes) -> tuple[bytes, str]:
 
 def compress_segment(head: SegmentHead, body: Iterable[bytes]) -> tuple[bytes, str]:
     """Like `packed_segment`, for a body in chunks, without joining them first."""
-    stream = SnapshotUpload(itertools.chain((head.line(),), body))
+    stream = SnapshotUpload(itertools.chain((head.encode_line(),), body))
     return b"".join(stream), stream.sha256
 
 
@@ -108,7 +108,7 @@ def read_object(store: Store, chain: Chain, stored: SegmentObject) -> tuple[Segm
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    name = chain.segment(stored)
+    name = chain.segment_name(stored)
     return tuple(_parse_object(name, stored, store.read(name)))
 
 
@@ -118,7 +118,7 @@ def read_last(store: Store, chain: Chain, stored: SegmentObject) -> Segment:
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    name = chain.segment(stored)
+    name = chain.segment_name(stored)
     return deque(_parse_object(name, stored, store.read(name)), maxlen=1)[0]
 
 
@@ -148,14 +148,17 @@ def _download(
 ) -> Iterator[tuple[SegmentObject, list[bytes]]]:
     """Yield each object with its compressed content, in order."""
     pool = ThreadPoolExecutor(AT_ONCE, "segments")
-    ahead: deque[tuple[SegmentObject, Future[list[bytes]]]] = deque()
+    downloads: deque[tuple[SegmentObject, Future[list[bytes]]]] = deque()
     try:
         for stored in objects:
-            ahead.append((stored, pool.submit(list, store.read(chain.segment(stored)))))
-            while len(ahead) >= AT_ONCE or sum(pending.size for pending, _ in ahead) > AHEAD_BYTES:
-                first, content = ahead.popleft()
+            downloads.append((stored, pool.submit(list, store.read(chain.segment_name(stored)))))
+            while (
+                len(downloads) >= AT_ONCE
+                or sum(pending.size for pending, _ in downloads) > AHEAD_BYTES
+            ):
+                first, content = downloads.popleft()
                 yield first, content.result()
-        for stored, content in ahead:
+        for stored, content in downloads:
             yield stored, content.result()
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
@@ -170,7 +173,7 @@ def read_objects(
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     for stored, content in _download(store, chain, objects):
-        yield tuple(_parse_object(chain.segment(stored), stored, content))
+        yield tuple(_parse_object(chain.segment_name(stored), stored, content))
 
 
 def read_segments(
@@ -182,7 +185,7 @@ def read_segments(
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     for stored, content in _download(store, chain, objects):
-        yield from _parse_verified(chain.segment(stored), stored, content)
+        yield from _parse_verified(chain.segment_name(stored), stored, content)
 
 
 def read_intact(
@@ -203,7 +206,8 @@ def read_intact(
             if error.code != "archive.damaged":
                 raise
             unread = (
-                tuple(stored for stored in remaining if stored.behind > number) or remaining[-1:]
+                tuple(stored for stored in remaining if stored.next_number > number)
+                or remaining[-1:]
             )
             skipped(unread[0])
             remaining = unread[1:]
@@ -242,7 +246,7 @@ def read_chained(
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     for stored, content in _download(store, chain, objects):
-        name = chain.segment(stored)
+        name = chain.segment_name(stored)
         verified = _parse_verified(name, stored, content)
         for segment in itertools.islice(verified, max(0, number - stored.number), None):
             layout.require_successor(name, segment.head, number, before)
@@ -257,7 +261,7 @@ def read_record(store: Store, chain: Chain, place: Place) -> SnapshotRecord:
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    name = chain.record(place)
+    name = chain.record_name(place)
     try:
         return msgspec.json.decode(
             b"".join(decompress(name, store.read(name))), type=SnapshotRecord
@@ -274,7 +278,7 @@ def read_snapshot(
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    name, digest = chain.snapshot(place), hashlib.sha256()
+    name, digest = chain.snapshot_name(place), hashlib.sha256()
     for chunk in decompress(name, store.read(name)):
         digest.update(chunk)
         yield chunk
@@ -290,12 +294,12 @@ def decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
             if number == 0:
                 encryption.refuse_encrypted(name, chunk)
             parts, size = [], 0
-            for at in range(0, len(chunk), SLICE):
+            for offset in range(0, len(chunk), SLICE):
                 if decompressor.eof:
                     raise layout.damaged(name, "it has trailing bytes")
-                parts.append(decompressor.decompress(chunk[at : at + SLICE]))
+                parts.append(decompressor.decompress(chunk[offset : offset + SLICE]))
                 size += len(parts[-1])
-                if size >= CHUNK or (size and at + SLICE >= len(chunk)):
+                if size >= CHUNK or (size and offset + SLICE >= len(chunk)):
                     yield b"".join(parts)
                     parts, size = [], 0
     except zstandard.ZstdError as error:
@@ -319,8 +323,8 @@ class SnapshotUpload:
         for chunk in self._chunks:
             self._hash.update(chunk)
             self.size += len(chunk)
-            if packed := compressor.compress(chunk):
-                yield packed
+            if compressed := compressor.compress(chunk):
+                yield compressed
         yield compressor.flush()
 
     @property
@@ -379,12 +383,12 @@ def require_readable(store: Store, owner: str = "") -> None:
             `archive.store`.
     """
     content = b"".join(store.read(layout.MARKER))
-    known = key_periods.known_format(content)
-    if (version := formats.version_of(content)) > known:
+    supported_version = key_periods.known_format(content)
+    if (version := formats.version_of(content)) > supported_version:
         raise ArchiveError(
             "archive.foreign",
             f"the backup at {store} was written by a newer version of Sturdis",
-            why=f"it uses format {version}, but this version of Sturdis reads format {known}",
+            why=f"it uses format {version}, but this version of Sturdis reads format {supported_version}",
             do="upgrade Sturdis, and run the command again",
         )
     try:
@@ -392,7 +396,7 @@ def require_readable(store: Store, owner: str = "") -> None:
     except msgspec.MsgspecError as error:
         raise layout.damaged(layout.MARKER, str(error)) from error
     encryption.require_key(store, layout.MARKER, content)
-    if marker.format != known:
+    if marker.format != supported_version:
         raise ArchiveError(
             "archive.foreign",
             f"the backup at {store} uses format {marker.format}",
@@ -400,7 +404,7 @@ def require_readable(store: Store, owner: str = "") -> None:
             do="use the version of Sturdis that wrote the backup, or a newer one",
         )
     if owner and marker.server != owner:
-        whose = (
+        ownership = (
             f"the backup belongs to {marker.server}"
             if marker.server
             else "the backup does not record its server"
@@ -408,7 +412,7 @@ def require_readable(store: Store, owner: str = "") -> None:
         raise ArchiveError(
             "archive.not_ours",
             f"the backup at {store} may belong to another server",
-            why=f"{whose}, and this server is {owner}. The other server's jobs could run twice",
+            why=f"{ownership}, and this server is {owner}. The other server's jobs could run twice",
             do="use an empty backup location. If the other server is gone, restore its jobs "
             f"with `{sturdis()} restore`",
         )
@@ -438,8 +442,10 @@ def first_missing(objects: Sequence[tuple[str, int]], name: str, number: int = 0
     if not matching or not matching[0].snapshots:
         return f"the snapshot of {name}"
     chain = matching[0]
-    following = max((chain.snapshots[-1].number, *(last.behind for last in chain.segments[-1:])))
-    missing = chain.missing() or range(following, number)
+    next_number = max(
+        (chain.snapshots[-1].number, *(last.next_number for last in chain.segments[-1:]))
+    )
+    missing = chain.find_missing_segments() or range(next_number, number)
     return f"segment {missing[0]} of {name}" if missing else ""
 
 
@@ -481,11 +487,11 @@ def end_of(store: Store, chain: Chain) -> tuple[SegmentHead | SnapshotRecord, Ch
     """
     if not chain.snapshots:
         return None
-    if chain.segments and chain.segments[-1].behind >= chain.snapshots[-1].number:
+    if chain.segments and chain.segments[-1].next_number >= chain.snapshots[-1].number:
         last = read_last(store, chain, chain.segments[-1])
         return last.head, ChainEnd(last.head.end, last.sha256)
     record = read_record(store, chain, chain.snapshots[-1])
-    return record, record.link
+    return record, record.chain_end
 
 
 def histories_at(store: Store, chain: Chain, offset: int) -> frozenset[str]:
@@ -498,7 +504,7 @@ def histories_at(store: Store, chain: Chain, offset: int) -> frozenset[str]:
     for stored in reversed(
         [segment for segment in chain.segments if segment.place.offset <= offset][-2:]
     ):
-        name = chain.segment(stored)
+        name = chain.segment_name(stored)
         # Stop early in a merged object. It is verified when its segments are actually used.
         for segment in _parse_object(name, stored, store.read(name)):
             if segment.head.start <= offset <= segment.head.end:
@@ -507,9 +513,9 @@ def histories_at(store: Store, chain: Chain, offset: int) -> frozenset[str]:
                 break
         if stored.place.offset < offset:  # so the object before it ends earlier
             break
-    for place in chain.snapshots:
-        if place.offset == offset:
-            histories.add(read_record(store, chain, place).history)
+    for position in chain.snapshots:
+        if position.offset == offset:
+            histories.add(read_record(store, chain, position).history)
     return frozenset(histories)
 
 
@@ -519,7 +525,7 @@ def end_place(store: Store, chain: Chain) -> Place:
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    if not chain.segments or chain.segments[-1].behind <= chain.last.number:
+    if not chain.segments or chain.segments[-1].next_number <= chain.last.number:
         return chain.last
     head = read_last(store, chain, chain.segments[-1]).head
     return Place(head.number + 1, head.end, head.time_ms)

@@ -102,7 +102,7 @@ def status(address: str, target: TargetRequest | None) -> Status:
     server = at_address(target, reads_only=True)
     server.require_one_server("archive status", FOR_A_CLUSTER)
     with Link(server.address) as link:
-        return status_of(store, link, advice=Advice.of(str(store), server))
+        return status_of(store, link, advice=Advice.from_server(str(store), server))
 
 
 def status_of(
@@ -115,10 +115,10 @@ def status_of(
     """
     info = None if link is None else client.info(link, "replication")
     archiver = lease.read(store)
-    behind, faults = None, list[Fault]()
+    lag_bytes, faults = None, list[Fault]()
     if link is not None and isinstance(info, Mapping):
         coverage = await_coverage(store, link, info, patience(archiver))
-        behind, faults = _compare(info, coverage, patience(archiver))
+        lag_bytes, faults = _compare(info, coverage, patience(archiver))
         if coverage.acknowledged is None:
             faults += _backlog_faults(link)
     else:
@@ -131,19 +131,23 @@ def status_of(
         advice = Advice(str(store), _archived(store, coverage.chains) if name == "TARGET" else name)
     review = shrinkage.reviewed(store)
     losses = shrinkage.listed(store, coverage.chains, review)
-    proof, unproven = proof_problems(store, archiver)
-    unreadable = limits.restore_problems(store, coverage.chains, proof)
+    test_result, test_problems = proof_problems(store, archiver)
+    unreadable = limits.restore_problems(store, coverage.chains, test_result)
     faults = [*_chain_faults(store, coverage, advice), *faults]
-    faults += (Fault("unproven", problem, advice.to_prove()) for problem in unproven)
+    faults += (
+        Fault("unproven", problem, advice.suggest_restore_test()) for problem in test_problems
+    )
     faults += (Fault("no_reader", problem) for problem in unreadable)
     problems = [str(fault) for fault in faults]
-    where = (advice.store, advice.target, advice.options)
-    problems += (f"{loss}: {loss.advice(*where)}" for loss in losses if not loss.unknown)
+    advice_args = (advice.store, advice.target, advice.options)
+    problems += (
+        f"{loss}: {loss.format_advice(*advice_args)}" for loss in losses if not loss.unknown
+    )
     notes = list(_notes(coverage.newest, losses, archiver))
     if link is not None and coverage.newest and (risk := stale_snapshot.read_risk(link.address)):
         notes.append(f"{risk.what}: {risk.why}. To fix this {risk.fix}")
     return Status(
-        coverage.newest, behind, proof, tuple(problems), tuple(losses),
+        coverage.newest, lag_bytes, test_result, tuple(problems), tuple(losses),
         tuple(notes), advice, tuple(faults),
         tuple(review.of_failed_jobs),
     )  # fmt: skip
@@ -160,9 +164,9 @@ def _backlog_faults(link: Link) -> Iterator[Fault]:
 def _archived(store: Store, chains: Sequence[Chain]) -> str:
     """Return the address of the server that was archived last, if a record of it can be read."""
     for chain in reversed(chains):
-        for place in reversed(chain.snapshots):
+        for position in reversed(chain.snapshots):
             with suppress(ArchiveError):
-                return segments.read_record(store, chain, place).address or "TARGET"
+                return segments.read_record(store, chain, position).address or "TARGET"
     return "TARGET"
 
 
@@ -173,7 +177,7 @@ def _chain_faults(store: Store, coverage: Coverage, advice: Advice) -> list[Faul
     if faults and damage.recorded(store, coverage.chains[-1]):
         fix = "wait for the backup process to take a new snapshot"
         if coverage.acknowledged is None:
-            fix += f". If it is not running, start it:\n  {advice.archive('run')}"
+            fix += f". If it is not running, start it:\n  {advice.build_archive_command('run')}"
         faults[-1] = replace(faults[-1], fix=fix)
     return faults
 
@@ -184,21 +188,21 @@ def proof_problems(store: Store, archiver: ArchiverRecord | None) -> tuple[Proof
     Raises:
         ArchiveError: `archive.store`.
     """
-    proof, problems = None, []
+    test_result, problems = None, []
     try:
-        proof = segments.last_proof(store)
+        test_result = segments.last_proof(store)
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
         problems.append(f"cannot read the result of the last restore test: {error.what}")
     # damage is reported by its own record
-    if proof is not None and proof.differences and not proof.damaged_chain:
+    if test_result is not None and test_result.differences and not test_result.damaged_chain:
         headline = "the last restore test did not match the server"
-        headline = "the last restore test could not run" if proof.lacks_server else headline
-        problems.append(f"{headline}: {proof.differences[0]}")
+        headline = "the last restore test could not run" if test_result.lacks_server else headline
+        problems.append(f"{headline}: {test_result.differences[0]}")
     if archiver is not None and archiver.proofs is not None:
-        problems += filter(None, [archiver.proofs.problem(proof, clock.now_ms())])
-    return proof, problems
+        problems += filter(None, [archiver.proofs.describe_problem(test_result, clock.now_ms())])
+    return test_result, problems
 
 
 def _notes(
@@ -249,9 +253,9 @@ def await_coverage(store: Store, link: Link, info: Mapping[str, str], seconds: f
                 if is_last or done == len(offsets):
                     return coverage
                 continue
-            lacking = missing_tail(link.address, info, coverage.newest)
-            if is_last or not lacking:
-                return replace(coverage, lacking=lacking)
+            gap_reason = missing_tail(link.address, info, coverage.newest)
+            if is_last or not gap_reason:
+                return replace(coverage, lacking=gap_reason)
         else:
             checked = done  # an archiver may have disconnected
             clock.sleep(LOOK_SECONDS)
@@ -336,16 +340,16 @@ def missing_tail(server: Address, info: Mapping[str, str], chain: ArchivedChain)
     start, end = _end_offset(chain), replies.number(info, "master_repl_offset")
     if start >= end:
         return ""
-    ends = f"the backup ends at {layout.shown_time(chain.end_ms)}"
+    end_message = f"the backup ends at {layout.shown_time(chain.end_ms)}"
     has_writes = _has_writes(server, info, start, end)
     if has_writes is None and end - start <= NOISE_BYTES:
         if (end - start) % PING_BYTES == 0:
             return ""
-        return f"{ends}. Checking for later writes requires the PSYNC permission"
+        return f"{end_message}. Checking for later writes requires the PSYNC permission"
     if has_writes is False:
         return ""
     return (
-        f"{ends}, {end - start} bytes behind the server. It is an old copy, its last segments "
+        f"{end_message}, {end - start} bytes behind the server. It is an old copy, its last segments "
         "are missing, or the backup process writes to another location"
     )
 
@@ -357,8 +361,10 @@ def _end_offset(chain: ArchivedChain) -> int:
 def _has_writes(server: Address, info: Mapping[str, str], start: int, end: int) -> bool | None:
     """Return whether the backlog has writes between two offsets; None if it is unreadable."""
     # With a wide margin, since a PSYNC that misses the backlog makes the server fork.
-    room = min(replies.number(info, "repl_backlog_size") // 2, 4 * NOISE_BYTES)
-    if end - start > room or start + 1 < replies.number(info, "repl_backlog_first_byte_offset"):
+    max_bytes = min(replies.number(info, "repl_backlog_size") // 2, 4 * NOISE_BYTES)
+    if end - start > max_bytes or start + 1 < replies.number(
+        info, "repl_backlog_first_byte_offset"
+    ):
         return None
     if not replies.archivers(info):  # an archiver must not connect to this master: ask its replica
         server = next(iter(replicas.in_sync(info, server)), server)
@@ -368,7 +374,7 @@ def _has_writes(server: Address, info: Mapping[str, str], start: int, end: int) 
         is_held = first <= start + 1 <= replies.number(source.info, "master_repl_offset") + 1
         if not is_held or source.info.get("master_replid") != history:
             return None
-        if not isinstance(source.follow(history, start), Continued):
+        if not isinstance(source.send_psync(history, start), Continued):
             return None
         pending = Pending(start, 0)
         while remaining := end - start - len(pending):

@@ -36,11 +36,11 @@ class PodFiles:
         """
         size = self.size(path)
         for start in range(0, size, CHUNK):
-            wanted = min(CHUNK, size - start)
-            block = (f"bs={CHUNK}", f"skip={start // CHUNK}", "count=1")
-            chunk = self._run("dd", f"if={os.fspath(path)}", *block)[:wanted]
-            if len(chunk) < wanted:
-                raise self._failed(
+            expected_size = min(CHUNK, size - start)
+            dd_args = (f"bs={CHUNK}", f"skip={start // CHUNK}", "count=1")
+            chunk = self._run("dd", f"if={os.fspath(path)}", *dd_args)[:expected_size]
+            if len(chunk) < expected_size:
+                raise self._exec_error(
                     f"received only {start + len(chunk):,} of {size:,} bytes of {path}"
                 )
             yield chunk
@@ -49,9 +49,9 @@ class PodFiles:
         cluster, pod, name = self._container
         result = streams.run_program(cluster, pod, name, command, seconds=CHUNK_SECONDS)
         if result.status:
-            raise self._failed(result.err.decode(errors="replace").strip())
+            raise self._exec_error(result.err.decode(errors="replace").strip())
         return result.out
 
-    def _failed(self, why: str) -> ClusterError:
+    def _exec_error(self, why: str) -> ClusterError:
         cluster, pod, name = self._container
         return streams.exec_failed(cluster.commands, pod, name, why)

@@ -37,25 +37,27 @@ def copy(
         AccessError: The server refuses the login.
         DataError: The directory cannot be written, or the copied files are damaged.
     """
-    with reach(target, spec, reads_only=True) as reached:
-        reached.require_one_server("copy", "take a snapshot of each master with BGSAVE")
+    with reach(target, spec, reads_only=True) as server:
+        server.require_one_server("copy", "take a snapshot of each master with BGSAVE")
         files = CopyFolder(folder)
-        if reached.container is not None:
+        if server.container is not None:
             from sturdis.data.copy.pod import PodFiles
 
-            files = CopyFolder(folder, source=PodFiles(reached.container))
-        copied = _copy(CopySource(reached.address, reached.commands), files, tell)
-    return replace(copied, address=reached.name)
+            files = CopyFolder(folder, source=PodFiles(server.container))
+        result = _copy(CopySource(server.address, server.commands), files, tell)
+    return replace(result, address=server.name)
 
 
-def _copy(server: CopySource, files: CopyFolder, tell: Callable[[CopyProgress], None]) -> Copied:
+def _copy(
+    server: CopySource, files: CopyFolder, on_progress: Callable[[CopyProgress], None]
+) -> Copied:
     with signals.unwinding():
-        origin = server.origin()
-        before = files.manifest(origin)
-        with files.unfinished(), server.keeping_history():
-            server.rewrite(tell)
-            manifest = files.manifest(origin)
-            copying.require_rewritten(origin, before, manifest)
-            left_out = files.copy(origin, manifest, tell)
-            copying.require_kept(manifest, files.manifest(origin))
-            return files.finish(origin, manifest, left_out)
+        origin = server.locate_aof()
+        old_manifest = files.read_manifest(origin)
+        with files.open_work_dir(), server.preserve_aof_files():
+            server.rewrite(on_progress)
+            manifest = files.read_manifest(origin)
+            copying.require_rewritten(origin, old_manifest, manifest)
+            omitted = files.copy(origin, manifest, on_progress)
+            copying.require_kept(manifest, files.read_manifest(origin))
+            return files.finish(origin, manifest, omitted)

@@ -140,7 +140,7 @@ class CopySource:
         self._address = address
         self._commands = commands
 
-    def origin(self) -> AofLocation:
+    def locate_aof(self) -> AofLocation:
         """Query the server for its version and the location of its AOF.
 
         Raises:
@@ -148,10 +148,10 @@ class CopySource:
             AccessError: The server refuses the login.
             ServerError: `server.too_old`.
         """
-        with Link(self._address, life_seconds=LINK_SECONDS) as link:
-            config = {name: self._setting(link, name) for name in SETTINGS}
-            info = self._info(link, "server")
-        release = self._release(info)
+        with Link(self._address, life_seconds=LINK_SECONDS) as conn:
+            config = {name: self._get_setting(conn, name) for name in SETTINGS}
+            info = self._fetch_info(conn, "server")
+        release = self._require_supported_version(info)
         if config["appendonly"] != "yes":
             raise TargetError(
                 "target.no_aof",
@@ -168,7 +168,7 @@ class CopySource:
         )
 
     @contextlib.contextmanager
-    def keeping_history(self) -> Iterator[None]:
+    def preserve_aof_files(self) -> Iterator[None]:
         """Set `aof-disable-auto-gc` during the block, so that a rewrite deletes no file.
 
         The setting is restored however the block ends, except by SIGKILL. In that case the next
@@ -178,18 +178,18 @@ class CopySource:
             TargetError: `target.not_allowed`; it cannot be reached.
             DataError: `data.locked`: another copy is running; `data.not_writable`: the state file.
         """
-        with Link(self._address, life_seconds=LINK_SECONDS) as link:
-            run_id = self._info(link, "server").get("run_id", "")
+        with Link(self._address, life_seconds=LINK_SECONDS) as conn:
+            run_id = self._fetch_info(conn, "server").get("run_id", "")
             if not re.fullmatch("[0-9a-f]{40}", run_id):  # it becomes a file name
                 raise not_heard(self._address, f"INFO reports an invalid run_id: {run_id!r}")
-            setting = self._setting(link, KEEP)
-        with hold_note(run_id, setting, name=str(self._address)) as note:
+            setting = self._get_setting(conn, KEEP)
+        with hold_note(run_id, setting, name=str(self._address)) as state_file:
             try:
-                self._set_keep("yes")
+                self._set_disable_aof_gc("yes")
                 yield
             finally:
                 with signals.ignored():  # a second Ctrl-C must not interrupt this
-                    self._restore_setting(note)
+                    self._restore_setting(state_file)
 
     def rewrite(self, tell: Callable[[CopyProgress], None]) -> None:
         """Start a new AOF rewrite, and wait until it has finished.
@@ -200,49 +200,49 @@ class CopySource:
         Raises:
             TargetError: `target.rewrite_failed`; it cannot be reached any more.
         """
-        with Link(self._address) as link:
-            refused = redis_rewrite.anew(
-                link, lambda: self._info(link, "persistence"), lambda info: tell(_step(info))
+        with Link(self._address) as conn:
+            rejection = redis_rewrite.anew(
+                conn, lambda: self._fetch_info(conn, "persistence"), lambda info: tell(_step(info))
             )
-            if refused:
-                raise self._rewrite_failed(refused)
-            if failure := redis_rewrite.failure(self._info(link, "persistence")):
-                raise self._rewrite_failed(f"{failure}. See the server's log for details")
+            if rejection:
+                raise self._rewrite_error(rejection)
+            if failure := redis_rewrite.failure(self._fetch_info(conn, "persistence")):
+                raise self._rewrite_error(f"{failure}. See the server's log for details")
 
-    def _release(self, info: dict[str, str]) -> Release:
+    def _require_supported_version(self, info: dict[str, str]) -> Release:
         product, version = servers.told(info)
         release = servers.release_of(product, ".".join(version.split(".")[:3]))
         if release is None:
             raise not_heard(self._address, f"INFO reports an invalid version: {version!r}")
-        if release.too_old:
-            archive = PLAIN.sturdis("archive", "run", str(self._address), "file:///DIR")
+        if release.is_too_old:
+            archive_command = PLAIN.sturdis("archive", "run", str(self._address), "file:///DIR")
             raise ServerError(
                 "server.too_old",
                 f"{release} at {self._address} is too old to copy",
                 why="before Redis 7.0, a rewrite can replace the append-only file while it is "
                 "being read",
-                do=f"back it up by replication instead:\n  {archive}",
+                do=f"back it up by replication instead:\n  {archive_command}",
             )
         return release
 
-    def _restore_setting(self, note: CopyNote) -> None:
+    def _restore_setting(self, state_file: CopyNote) -> None:
         # An unreachable server has stopped, which resets the setting.
         with suppress_codes("target.unreachable"):
-            self._set_keep(note.before)
-        note.remove()
+            self._set_disable_aof_gc(state_file.before)
+        state_file.remove()
 
-    def _set_keep(self, value: str) -> None:
-        with Link(self._address, life_seconds=LINK_SECONDS) as link:
-            self._allowed(link.call("CONFIG", "SET", KEEP, value))
+    def _set_disable_aof_gc(self, value: str) -> None:
+        with Link(self._address, life_seconds=LINK_SECONDS) as conn:
+            self._require_permission(conn.call("CONFIG", "SET", KEEP, value))
 
-    def _setting(self, link: Link, name: str) -> str:
-        reply = self._allowed(link.call("CONFIG", "GET", name))
+    def _get_setting(self, conn: Link, name: str) -> str:
+        reply = self._require_permission(conn.call("CONFIG", "GET", name))
         return _as_text(reply[1]) if isinstance(reply, tuple) and reply else ""
 
-    def _info(self, link: Link, section: str) -> dict[str, str]:
-        return replies.parse(_as_text(self._allowed(link.call("INFO", section))))
+    def _fetch_info(self, conn: Link, section: str) -> dict[str, str]:
+        return replies.parse(_as_text(self._require_permission(conn.call("INFO", section))))
 
-    def _allowed(self, reply: Reply) -> Reply:
+    def _require_permission(self, reply: Reply) -> Reply:
         return client.allowed(
             reply,
             f"{self._address} does not allow the commands needed for a copy",
@@ -250,7 +250,7 @@ class CopySource:
             "BGREWRITEAOF",
         )
 
-    def _rewrite_failed(self, why: str) -> TargetError:
+    def _rewrite_error(self, why: str) -> TargetError:
         return TargetError(
             "target.rewrite_failed",
             f"{self._address} failed to rewrite its append-only file",

@@ -23,8 +23,8 @@ class LeavingClients:
     """
 
     def __init__(self, seconds: float, tell: Callable[[str], None]) -> None:
-        self._seconds = seconds
-        self._tell = tell
+        self._timeout = seconds
+        self._on_progress = tell
 
     def prepare(self, leader: MovingServer) -> None:
         """Wait until all clients have disconnected.
@@ -32,12 +32,12 @@ class LeavingClients:
         Raises:
             MigrateError: `migrate.clients`.
         """
-        deadline, pause = time.monotonic() + self._seconds, threading.Event()
-        while connected := preflight.clients(leader.list_clients(), CLIENT_NAME):
+        deadline, pause = time.monotonic() + self._timeout, threading.Event()
+        while clients := preflight.clients(leader.list_clients(), CLIENT_NAME):
             if time.monotonic() > deadline:
-                raise preflight.connected(str(leader), connected)
-            self._tell(
-                f"waiting for {counted(len(connected), 'client')} to disconnect from {leader}"
+                raise preflight.connected(str(leader), clients)
+            self._on_progress(
+                f"waiting for {counted(len(clients), 'client')} to disconnect from {leader}"
             )
             pause.wait(POLL_SECONDS)
 

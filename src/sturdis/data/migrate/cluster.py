@@ -48,54 +48,54 @@ def reached(
     Raises:
         ClusterError: A server is missing or unreachable, or the Service cannot be redirected.
     """
-    with connect(target, spec) as (cluster, deployed), ExitStack() as stack:
-        old_pod = OldServer(cluster, source, deployed.namespace)
-        _refuse_unfit(old_pod, deployed, source)
-        login = kubernetes_pod.login(cluster, deployed, target.password)
-        master = sentinel_pods.find_serving(cluster, deployed, login).place
+    with connect(target, spec) as (cluster, deployed_spec), ExitStack() as stack:
+        old_pod = OldServer(cluster, source, deployed_spec.namespace)
+        _refuse_unfit(old_pod, deployed_spec, source)
+        login = kubernetes_pod.login(cluster, deployed_spec, target.password)
+        master = sentinel_pods.find_serving(cluster, deployed_spec, login).place
         old_socket = stack.enter_context(
             PortForward(cluster, ref_of_pod(old_pod.pod), old_pod.port)
         )
         new_socket = stack.enter_context(PortForward(cluster, master.pod, _port(source)))
         with _explained(old_socket, source):
             old = stack.enter_context(_old_server(old_pod, source, old_socket))
-        new = _new_server(cluster, deployed, master, target.password, source, new_socket)
+        new = _new_server(cluster, deployed_spec, master, target.password, source, new_socket)
         stack.enter_context(new)
-        if metadata.is_replicated(deployed):
-            new.sentinels = _sentinels(cluster, deployed, new.usual, stack)
+        if metadata.is_replicated(deployed_spec):
+            new.sentinels = _sentinels(cluster, deployed_spec, new.usual, stack)
         with _explained(old_socket, old), _explained(new_socket, new):
-            place = ClusterPlace(
-                cluster, deployed, old_pod, old, new, forwards=forwards, pod=master.pod
+            environment = ClusterPlace(
+                cluster, deployed_spec, old_pod, old, new, forwards=forwards, pod=master.pod
             )
             if source.tls is not None:  # as in `verify`: redis-py has no TLS on Unix sockets
-                plain = stack.enter_context(PortForward(cluster, master.pod, REDIS_PORT))
-                place.job_address = replace(new.address, tls=None, path=plain.path)
+                plaintext_socket = stack.enter_context(PortForward(cluster, master.pod, REDIS_PORT))
+                environment.job_address = replace(new.address, tls=None, path=plaintext_socket.path)
             try:
-                yield place
+                yield environment
             except MigrateError as error:
-                error.do = _in_cluster(error.do, place)
+                error.do = _in_cluster(error.do, environment)
                 raise
 
 
-def _in_cluster(do: str, place: ClusterPlace) -> str:
+def _in_cluster(advice: str, environment: ClusterPlace) -> str:
     """Rewrite the commands in an error's advice so that they reach servers in the cluster."""
-    old, new, commands = str(place.old), str(place.new), place.commands
-    to_empty = replace(commands, spec_file="EMPTY")
-    pods = commands.kubectl("get", "pods", "-A", "-o", "wide", namespace="")
+    old, new, commands = str(environment.old), str(environment.new), environment.commands
+    empty_target_commands = replace(commands, spec_file="EMPTY")
+    list_pods_command = commands.kubectl("get", "pods", "-A", "-o", "wide", namespace="")
     replacements = {
         PLAIN.sturdis("migrate", "--from", old, "--to", new): commands.sturdis(
             "migrate", "--from", old
         ),
-        PLAIN.sturdis("migrate", "--from", new, "--to", "EMPTY"): to_empty.sturdis(
+        PLAIN.sturdis("migrate", "--from", new, "--to", "EMPTY"): empty_target_commands.sturdis(
             "migrate", "--from", new
         ),
-        PLAIN.sturdis("cli", "--target", old, "client", "list"): pods,
-        AT_OLD: f"{AT_OLD}. To open a Redis prompt in its pod:\n  {place.prompt(place.old)}",
-        AT_NEW: f"{AT_NEW}. To open a Redis prompt in its pod:\n  {place.prompt(place.new)}",
+        PLAIN.sturdis("cli", "--target", old, "client", "list"): list_pods_command,
+        AT_OLD: f"{AT_OLD}. To open a Redis prompt in its pod:\n  {environment.format_cli_command(environment.old)}",
+        AT_NEW: f"{AT_NEW}. To open a Redis prompt in its pod:\n  {environment.format_cli_command(environment.new)}",
     }
-    for plain, replacement in replacements.items():
-        do = do.replace(plain, replacement)
-    return do
+    for original, replacement in replacements.items():
+        advice = advice.replace(original, replacement)
+    return advice
 
 
 def _refuse_unfit(old_pod: OldServer, spec: Spec, source: Address) -> None:
@@ -105,8 +105,8 @@ def _refuse_unfit(old_pod: OldServer, spec: Spec, source: Address) -> None:
         MigrateError: `migrate.not_suited`.
     """
     new = objects.place(spec).pod
-    is_own = old_pod.service == Ref(SERVICE, spec.name, spec.namespace)
-    if is_own or ref_of_pod(old_pod.pod) in {
+    is_same_service = old_pod.service == Ref(SERVICE, spec.name, spec.namespace)
+    if is_same_service or ref_of_pod(old_pod.pod) in {
         objects.place(spec, number).pod for number in metadata.pod_numbers(spec)
     }:
         raise MigrateError(
@@ -134,9 +134,9 @@ def _port(source: Address) -> int:
 
 def _old_server(old_pod: OldServer, source: Address, socket: PortForward) -> MovingServer:
     login = client.admitted(replace(source, path=socket.path))
-    usual = replace(login, host=_host(old_pod.service), path="")
-    place = _host(old_pod.keeper), old_pod.port
-    return MovingServer(usual, route=Route(socket.path, place, source.host))
+    client_address = replace(login, host=_host(old_pod.service), path="")
+    internal_endpoint = _host(old_pod.keeper), old_pod.port
+    return MovingServer(client_address, route=Route(socket.path, internal_endpoint, source.host))
 
 
 def _sentinels(cluster: Cluster, spec: Spec, login: Address, stack: ExitStack) -> SentinelGroup:
@@ -152,28 +152,33 @@ def _sentinels(cluster: Cluster, spec: Spec, login: Address, stack: ExitStack) -
 def _new_server(  # noqa: PLR0917  one caller
     cluster: Cluster,
     spec: Spec,
-    place: ClusterDeployment,
+    deployment: ClusterDeployment,
     password: str | None,
     source: Address,
     socket: PortForward,
 ) -> MovingServer:
     """Connect to a deployment's master, as the `sturdis` user if it requires a password."""
-    pod = kubernetes_pod.find_pod(cluster, place)
+    pod = kubernetes_pod.find_pod(cluster, deployment)
     login = kubernetes_pod.login(cluster, spec, password)
     if isinstance(login, ClusterError):
         raise login
     user, port = STURDIS.name if login else None, _port(source)
     host = _host(Ref(SERVICE, spec.name, spec.namespace))
-    usual = Address(host, port, username=user, password=login, tls=source.tls)
-    within = f"{place.pod.name}.{metadata.headless_name(spec)}.{spec.namespace}.svc", port
+    client_address = Address(host, port, username=user, password=login, tls=source.tls)
+    internal_endpoint = (
+        f"{deployment.pod.name}.{metadata.headless_name(spec)}.{spec.namespace}.svc",
+        port,
+    )
     try:
-        with _explained(socket, usual):
+        with _explained(socket, client_address):
             # Connect by the name that clients use, so that the certificate must be valid for it.
-            return MovingServer(usual, route=Route(socket.path, within, source.host))
+            return MovingServer(
+                client_address, route=Route(socket.path, internal_endpoint, source.host)
+            )
     except AccessError as error:
-        given = password is not None
+        has_password = password is not None
         raise kubernetes_pod.denied(
-            place, pod, spec, error.why, cluster.commands, given=given
+            deployment, pod, spec, error.why, cluster.commands, given=has_password
         ) from error
 
 

@@ -75,27 +75,31 @@ class ClusterPlace(Place):
         self.commands = cluster.commands
         self.pod = str(self._pods[old])
         self.origins = "the command line", "the config file"
-        before, port = found.before, old.usual.port
-        labels = self._selector(spec, forwards=forwards)
-        self._closed_route = services.led_to(before, labels, port, services.CLOSED)
+        original_routing, port = found.before, old.usual.port
+        labels = self._get_master_selector(spec, forwards=forwards)
+        self._closed_route = services.led_to(original_routing, labels, port, services.CLOSED)
         target = "redis" if old.usual.tls is None else "redis-tls"
-        self._routes = {old: before, new: services.led_to(before, labels, port, target)}
-        self._service, self._keeper_service = found.look()
-        is_led = (
-            self._keeper_service is not None and services.change(self._service, before) is not None
+        self._routes = {
+            old: original_routing,
+            new: services.led_to(original_routing, labels, port, target),
+        }
+        self._service, self._old_server_service = found.get_services()
+        is_redirected = (
+            self._old_server_service is not None
+            and services.change(self._service, original_routing) is not None
         )
-        self.clients = self if forwards or is_led else None
+        self.clients = self if forwards or is_redirected else None
         if forwards:
             refuse_copying(old, new)
             services.refuse_unmovable(self._service, found.service, self._pods[new])
-            self._refuse_other_login(spec)
-            self._refuse_unlabelled(spec)
-            others = services.others(
+            self._check_client_credentials(spec)
+            self._check_network_policy(spec)
+            other_services = services.others(
                 cluster.list(SERVICE, found.service.namespace), found.service, found.pod
             )
-            self.warnings = tuple(services.warnings(self._service, found.service, others))
+            self.warnings = tuple(services.warnings(self._service, found.service, other_services))
 
-    def _selector(self, spec: Spec, *, forwards: bool) -> Mapping[str, str]:
+    def _get_master_selector(self, spec: Spec, *, forwards: bool) -> Mapping[str, str]:
         """Return the pod selector that routes clients to the deployment's master.
 
         Raises:
@@ -116,13 +120,13 @@ class ClusterPlace(Place):
             )
         return dict(service_spec.get("selector") or metadata.selector(spec))
 
-    def prompt(self, server: MovingServer) -> str:
+    def format_cli_command(self, server: MovingServer) -> str:
         """Return a `kubectl exec` command that opens redis-cli on a server, bypassing Services."""
         pod = self._pods[server]
-        words = ("exec", "-it", pod.name, "--", "redis-cli")
-        return self.commands.kubectl(*words, namespace=pod.namespace)
+        args = ("exec", "-it", pod.name, "--", "redis-cli")
+        return self.commands.kubectl(*args, namespace=pod.namespace)
 
-    def _refuse_other_login(self, spec: Spec) -> None:
+    def _check_client_credentials(self, spec: Spec) -> None:
         """Refuse to redirect clients to a server that would reject their credentials.
 
         Raises:
@@ -155,7 +159,7 @@ class ClusterPlace(Place):
                 "password",
             ) from error
 
-    def _refuse_unlabelled(self, spec: Spec) -> None:
+    def _check_network_policy(self, spec: Spec) -> None:
         """Refuse to redirect clients to a server whose NetworkPolicy would block them.
 
         The policy must also admit the old server, which replicates from the new one in a rollback.
@@ -169,44 +173,47 @@ class ClusterPlace(Place):
         clients = preflight.clients(self.old.list_clients(), CLIENT_NAME)
         addresses = {client.address.rpartition(":")[0] for client in clients}
         addresses.add(self._old_pod.pod["status"]["podIP"])
-        wanted = metadata.client_label(spec).items()
-        shut_out = [
+        required_labels = metadata.client_label(spec).items()
+        blocked_pods = [
             pod["metadata"]["name"]
             for pod in self._cluster.list(POD, self._old_pod.service.namespace)
             if (pod.get("status") or {}).get("podIP") in addresses
-            and not wanted <= (pod["metadata"].get("labels") or {}).items()
+            and not required_labels <= (pod["metadata"].get("labels") or {}).items()
         ]
-        if shut_out:
-            (label,) = (f"{key}={value}" for key, value in wanted)
+        if blocked_pods:
+            (label,) = (f"{key}={value}" for key, value in required_labels)
             raise MigrateError(
                 "migrate.clients",
-                f"the NetworkPolicy of {spec.name} would block {listed(shut_out, 5)}",
+                f"the NetworkPolicy of {spec.name} would block {listed(blocked_pods, 5)}",
                 why=f"client pods need the label {label}. The old server's pod also needs it for "
                 "a rollback",
                 do="label the pods:\n"
-                f"  {self.commands.kubectl('label', 'pod', *shut_out, label)}\n"
+                f"  {self.commands.kubectl('label', 'pod', *blocked_pods, label)}\n"
                 "Also add the label to the pod template of every client, so that new pods "
                 "get it",
             )
 
     def is_settled(self, goal: Goal) -> bool:
         """Return whether the Kubernetes Services are already in the desired state."""
-        service, keeper = self._old_pod.look()
+        service, old_server_service = self._old_pod.get_services()
         if goal is not Goal.MOVE:
-            return keeper is None
+            return old_server_service is None
         return self.clients is None or services.change(service, self._routes[self.new]) is None
 
     def changes(self, goal: Goal) -> Iterator[tuple[str, str]]:
         """Yield each planned change in the cluster, as an action and a description."""
-        service, keeper = self._old_pod.service, self._old_pod.keeper
-        if goal is Goal.MOVE and self._keeper_service is None:
-            yield "create", f"{keeper}, which will keep pointing to {self._pods[self.old]}"
+        service, old_server_service = self._old_pod.service, self._old_pod.keeper
+        if goal is Goal.MOVE and self._old_server_service is None:
+            yield (
+                "create",
+                f"{old_server_service}, which will keep pointing to {self._pods[self.old]}",
+            )
         if goal is Goal.MOVE and self.clients:
             yield "change", f"{service} to point to {self._pods[self.new]}"
         if goal is Goal.ABORT and self.clients:
             yield "change", f"{service} to point to {self._pods[self.old]} again"
         if goal is not Goal.MOVE:
-            yield "delete", f"{keeper}"
+            yield "delete", f"{old_server_service}"
 
     def refuse_unallowed(self, goal: Goal) -> None:
         """Check that the user has the RBAC permissions for the planned changes.
@@ -215,16 +222,18 @@ class ClusterPlace(Place):
             ClusterError: `cluster.forbidden`.
         """
         verbs = ["create", "patch"] if goal is Goal.MOVE else ["patch", "delete"]
-        needed = [Right(verb, SERVICE, self._old_pod.service.namespace) for verb in verbs]
-        needed += [Right("watch", POD, pod.namespace) for pod in self._pods.values()]
-        rights.refuse_unallowed(self._cluster.missing(dict.fromkeys(needed)), self.commands)
+        permissions = [Right(verb, SERVICE, self._old_pod.service.namespace) for verb in verbs]
+        permissions += [Right("watch", POD, pod.namespace) for pod in self._pods.values()]
+        rights.refuse_unallowed(
+            self._cluster.find_missing_permissions(dict.fromkeys(permissions)), self.commands
+        )
 
     def begin(self, goal: Goal) -> None:
         """Create a Service that keeps pointing at the old server, and set the CA for TLS."""
-        if goal is Goal.MOVE and self._keeper_service is None:
+        if goal is Goal.MOVE and self._old_server_service is None:
             old_pod = self._old_pod
             manifest = services.keeper(old_pod.service, old_pod.before, old_pod.pod, old_pod.port)
-            self._keeper_service = self._cluster.apply(manifest)
+            self._old_server_service = self._cluster.apply(manifest)
         if self.old.usual.tls is not None:
             self.new.configure({AUTHORITY: f"{metadata.TLS_FOLDER}/ca.crt"})
 
@@ -258,25 +267,27 @@ class ClusterPlace(Place):
 
         Existing connections stay open, so clients are not stalled while the change propagates.
         """
-        self._service, _keeper = self._old_pod.look()
-        self._route(self._closed_route)
+        self._service, _old_server_service = self._old_pod.get_services()
+        self._apply_routing(self._closed_route)
         clock.sleep(LEARN_SECONDS)
 
     def send_to(self, server: MovingServer) -> None:
         """Point the clients' Service at a server."""
-        self._route(self._routes[server])
+        self._apply_routing(self._routes[server])
 
-    def _route(self, wanted: Former) -> None:
+    def _apply_routing(self, routing: Former) -> None:
         """Patch the clients' Service, relative to its last known state."""
-        change = services.change(self._service, wanted)
+        change = services.change(self._service, routing)
         if change is not None:
             self._service = self._cluster.patch(self._old_pod.service, change)
 
     def see_off(self, server: MovingServer) -> Sequence[str]:
         """Make sure that the Service points away from `server`, and disconnect its clients."""
         server.renew_pause()
-        self._service, _keeper = self._old_pod.look()  # others may have changed it meanwhile
-        self._route(self._routes[self.new if server is self.old else self.old])
+        self._service, _old_server_service = (
+            self._old_pod.get_services()
+        )  # others may have changed it meanwhile
+        self._apply_routing(self._routes[self.new if server is self.old else self.old])
         return disconnect_until_gone(server)
 
 
@@ -286,15 +297,15 @@ def disconnect_until_gone(server: MovingServer) -> Sequence[str]:
     Clients return until their node has applied the change of the Service. Their writes stay paused
     until then, because BullMQ does not resend a flow that was rejected with READONLY.
     """
-    begun = last_cut = time.monotonic()
+    started_at = last_disconnect_at = time.monotonic()
     while True:
         server.renew_pause()
         now = time.monotonic()
         if clients := preflight.clients(server.list_clients(), CLIENT_NAME):
-            if now - begun > CUT_SECONDS:
+            if now - started_at > CUT_SECONDS:
                 return [client.address for client in clients]
-            server.cut_clients()
-            last_cut = time.monotonic()
-        elif now - last_cut >= QUIET_SECONDS:
+            server.disconnect_clients()
+            last_disconnect_at = time.monotonic()
+        elif now - last_disconnect_at >= QUIET_SECONDS:
             return ()
         clock.sleep(POLL_SECONDS)

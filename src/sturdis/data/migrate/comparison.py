@@ -30,15 +30,15 @@ def suspects(leader: Link, follower: Link, tell: Callable[[int], None]) -> list[
     Raises:
         RefusedError: The user may not run a command.
     """
-    differing: list[Key] = []
-    compared = 0
+    mismatches: list[Key] = []
+    compared_count = 0
     for db in keyspace.databases(leader):
         with keyspace.selected(leader, db), keyspace.selected(follower, db):
             for keys in steps(leader, at_once=key_copy.AT_ONCE):
-                differing += [(db, key) for key in _differing(leader, follower, keys)]
-                compared += len(keys)
-                tell(compared)
-    return differing
+                mismatches += [(db, key) for key in _differing(leader, follower, keys)]
+                compared_count += len(keys)
+                tell(compared_count)
+    return mismatches
 
 
 def difference(leader: Link, follower: Link, keys: Iterable[Key], seconds: float) -> str:
@@ -56,15 +56,15 @@ def difference(leader: Link, follower: Link, keys: Iterable[Key], seconds: float
 
 
 def _differing(leader: Link, follower: Link, keys: Sequence[bytes]) -> list[bytes]:
-    on_leader, on_follower = _digests(leader, keys), _digests(follower, keys)
-    return [key for key in keys if on_leader.get(key) != on_follower.get(key)]
+    leader_digests, follower_digests = _digests(leader, keys), _digests(follower, keys)
+    return [key for key in keys if leader_digests.get(key) != follower_digests.get(key)]
 
 
-def _digests(link: Link, keys: Sequence[bytes]) -> dict[bytes, object]:
+def _digests(conn: Link, keys: Sequence[bytes]) -> dict[bytes, object]:
     """Return a digest of each key's value. For an unsupported type, return only the type."""
-    kinds = dict(zip(keys, map(text, ask(link, (("TYPE", key) for key in keys))), strict=True))
+    kinds = dict(zip(keys, map(text, ask(conn, (("TYPE", key) for key in keys))), strict=True))
     values = key_copy.read_values(
-        link, [key for key in keys if kinds[key] in key_copy.FIRST], COMMON
+        conn, [key for key in keys if kinds[key] in key_copy.FIRST], COMMON
     )
     unsupported = {
         key: kind for key, kind in kinds.items() if kind not in {*key_copy.FIRST, "none"}
@@ -78,13 +78,13 @@ def _digests(link: Link, keys: Sequence[bytes]) -> dict[bytes, object]:
 def _digest(writes: Iterable[Command]) -> tuple[bytes, frozenset[int]]:
     """Return a digest of the commands that rebuild a value, ignoring timestamps."""
     ordered, unordered = hashlib.sha256(), set[int]()
-    for name, *words in writes:
+    for name, *args in writes:
         if size := WORDS_OF_ELEMENT.get(str(name)):
-            elements = zip(*(words[1 + at :: size] for at in range(size)), strict=True)
+            elements = zip(*(args[1 + index :: size] for index in range(size)), strict=True)
             if name == "ZADD":  # score formatting varies between versions
                 unordered.update(hash((float(score), member)) for score, member in elements)
             else:
                 unordered.update(map(hash, elements))
         elif name != "PEXPIREAT":
-            ordered.update(repr((name, words[:5] if name == "XCLAIM" else words)).encode())
+            ordered.update(repr((name, args[:5] if name == "XCLAIM" else args)).encode())
     return ordered.digest(), frozenset(unordered)

@@ -71,26 +71,30 @@ def combined_advice(remedies: Iterable[str]) -> str:
 def objections(transfer: Transfer) -> Iterator[tuple[str, str]]:
     """Yield each reason why data would be lost in the transfer, with a remedy."""
     sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
-    expire = transfer.inventory.fields_expire
-    expire = replies.fields_expire(sender.info) if expire is None else expire
-    if expire and not receiver.expires_fields:
+    has_expiring_fields = transfer.inventory.fields_expire
+    has_expiring_fields = (
+        replies.fields_expire(sender.info) if has_expiring_fields is None else has_expiring_fields
+    )
+    if has_expiring_fields and not receiver.supports_field_expiry:
         example = transfer.inventory.expiring_hash
         hashes = f"some hashes (such as {example})" if example else "some hashes"
-        persist = f"remove the expiration times on the {source} with `HPERSIST KEY FIELDS 1 FIELD`"
+        persist_advice = (
+            f"remove the expiration times on the {source} with `HPERSIST KEY FIELDS 1 FIELD`"
+        )
         yield (
             f"{hashes} have fields that expire, which {receiver.product} does not support",
-            f"migrate to Redis 7.4, Valkey 9 or later, or {persist}",
+            f"migrate to Redis 7.4, Valkey 9 or later, or {persist_advice}",
         )
-    if (highest := sender.highest_database) >= transfer.databases:
+    if (highest_db := sender.highest_database) >= transfer.databases:
         yield (
             (
-                f"the {source} uses database {highest}, but the {target} has only "
+                f"the {source} uses database {highest_db}, but the {target} has only "
                 f"{counted(transfer.databases, 'database')}"
             ),
-            f"set `databases {highest + 1}` in the {target}'s configuration",
+            f"set `databases {highest_db + 1}` in the {target}'s configuration",
         )
     libraries = transfer.libraries
-    has_functions = not (receiver.release.too_old or servers.is_dragonfly(receiver.info))
+    has_functions = not (receiver.release.is_too_old or servers.is_dragonfly(receiver.info))
     if not isinstance(libraries, Unseen) and libraries and not has_functions:
         names = listed([name.decode(errors="replace") for name in libraries], 3)
         yield (
@@ -113,33 +117,35 @@ def _other_keys(transfer: Transfer, keys: OtherKeys) -> Iterator[tuple[str, str]
         f"the {source} has {counted(keys.count, 'key')} of type {keys.type} (such as "
         f"{keys.example})"
     )
-    delete = f"delete these keys on the {source} (find them with `SCAN 0 TYPE {keys.type}`)"
+    delete_advice = f"delete these keys on the {source} (find them with `SCAN 0 TYPE {keys.type}`)"
     module = MODULE_OF_TYPE.get(keys.type)
     if module in sender.modules and module not in receiver.modules:
-        pods = f". {POD_MODULES}" if receiver.is_pod else ""
+        pod_note = f". {POD_MODULES}" if receiver.is_pod else ""
         yield (
-            f"{problem}, but the {target} does not have the {module} module{pods}",
-            f"migrate to {sender.product} or later with that module, or {delete}",
+            f"{problem}, but the {target} does not have the {module} module{pod_note}",
+            f"migrate to {sender.product} or later with that module, or {delete_advice}",
         )
     elif transfer.copies:
-        replicate = (
+        replicate_advice = (
             f"migrate without --copy to {sender.product} or later with the same modules, or "
         )
         yield (
             f"{problem}, which can only be migrated by replication",
-            delete if servers.is_dragonfly(sender.info) else replicate + delete,
+            delete_advice
+            if servers.is_dragonfly(sender.info)
+            else replicate_advice + delete_advice,
         )
 
 
 def warnings(transfer: Transfer) -> Iterator[str]:
     """Yield warnings about non-key data and features that the receiver will lack."""
     sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
-    if lacking := sorted(sender.modules.keys() - receiver.modules.keys() - {"lua", "vectorset"}):
-        pods = f". {POD_MODULES}" if receiver.is_pod else ""
+    if missing := sorted(sender.modules.keys() - receiver.modules.keys() - {"lua", "vectorset"}):
+        pod_note = f". {POD_MODULES}" if receiver.is_pod else ""
         yield (
-            f"the {target} is missing modules that the {source} has ({listed(lacking, 6)}). Their "
+            f"the {target} is missing modules that the {source} has ({listed(missing, 6)}). Their "
             "commands will fail, and any data they store outside of keys will not be "
-            f"migrated{pods}"
+            f"migrated{pod_note}"
         )
     if transfer.copies and sender.has_search_data:
         yield "search indexes are not copied, so you must recreate them after the migration"
@@ -156,8 +162,8 @@ def why_copied(sender: Observed, receiver: Observed) -> str:
         return ""
     if servers.is_dragonfly(sender.info):
         return "Dragonfly does not support PSYNC"
-    if lacking := observed.lacking_modules(receiver, sender):
-        return f"{receiver.product} cannot load data without these modules: {listed(lacking, 5)}"
+    if missing := observed.lacking_modules(receiver, sender):
+        return f"{receiver.product} cannot load data without these modules: {listed(missing, 5)}"
     if servers.can_follow(receiver.release, sender.release, relaxed=True):
         return f"{receiver.product} cannot load the expiring hash fields of {sender.product}"
     return f"{receiver.product} cannot replicate from {sender.product}"

@@ -74,11 +74,11 @@ class Question(NamedTuple):
 
 def questions(queues: Sequence[Queue]) -> tuple[Question, ...]:
     """Build the commands for `difference` up front, as this is slow with many queues."""
-    prepared = []
+    queries = []
     for db, batch in _grouped(queues):
         keys = [queue.key(state.part) for queue in batch for state in STATES]
-        prepared.append(Question(db, batch, ("EVAL_RO", DIGEST, len(keys), *keys, ENDS)))
-    return tuple(prepared)
+        queries.append(Question(db, batch, ("EVAL_RO", DIGEST, len(keys), *keys, ENDS)))
+    return tuple(queries)
 
 
 def difference(one: Link, other: Link, asked: Sequence[Question]) -> str:
@@ -86,20 +86,20 @@ def difference(one: Link, other: Link, asked: Sequence[Question]) -> str:
 
     Both servers are queried concurrently.
     """
-    for question in asked:
-        with keyspace.selected(one, question.db), keyspace.selected(other, question.db):
-            one.send(question.command)
-            other.send(question.command)
-            answers = one.receive(), other.receive()
+    for query in asked:
+        with keyspace.selected(one, query.db), keyspace.selected(other, query.db):
+            one.send(query.command)
+            other.send(query.command)
+            responses = one.receive(), other.receive()
             digests, other_digests = (
-                _digest_without_script(link, question.queues) if _is_unknown(reply) else reply
-                for link, reply in zip((one, other), answers, strict=True)
+                _digest_without_script(link, query.queues) if _is_unknown(reply) else reply
+                for link, reply in zip((one, other), responses, strict=True)
             )
         for reply in (digests, other_digests):
             if isinstance(reply, ErrorReply):
                 raise RefusedError(f"the server rejected EVAL_RO: {reply.text}")
         if digests != other_digests:
-            return _first_difference(question.queues, texts(digests), texts(other_digests))
+            return _first_difference(query.queues, texts(digests), texts(other_digests))
     keys, other_keys = (lasting_keys(_fields(link)) for link in (one, other))
     return (
         ""
@@ -117,13 +117,15 @@ def _digest_without_script(link: Link, queues: Sequence[Queue]) -> Reply:
     states = [queue.key(state.part) for queue in queues for state in STATES]
     kinds = dict(zip(states, ask(link, (("TYPE", key) for key in states)), strict=True))
     reads = {b"list": ("LLEN", "LRANGE"), b"zset": ("ZCARD", "ZRANGE")}
-    used = {key: reads[kind] for key, kind in kinds.items() if kind in (b"list", b"zset")}
+    commands_by_key = {
+        key: reads[kind] for key, kind in kinds.items() if kind in (b"list", b"zset")
+    }
     batches = (
         [(size, key), (read, key, 0, ENDS - 1), (read, key, -ENDS, -1)]
-        for key, (size, read) in used.items()
+        for key, (size, read) in commands_by_key.items()
     )
     digests = dict.fromkeys(states, b"0:")
-    for key, (size, *ends) in zip(used, ask_each(link, batches), strict=True):
+    for key, (size, *ends) in zip(commands_by_key, ask_each(link, batches), strict=True):
         ids = b"\n".join(b" ".join(end) for end in ends if isinstance(end, tuple))
         sha1 = hashlib.sha1(ids, usedforsecurity=False).hexdigest()
         digests[key] = f"{count(size)}:{sha1}".encode()
@@ -161,10 +163,10 @@ def keys(link: Link) -> Mapping[str, int]:
 
 
 def _fields(link: Link) -> Mapping[str, str]:
-    answer = info(link, "keyspace")
-    if isinstance(answer, Mapping):
-        return answer
-    raise RefusedError(answer.reason)
+    reply = info(link, "keyspace")
+    if isinstance(reply, Mapping):
+        return reply
+    raise RefusedError(reply.reason)
 
 
 def added(link: Link, queues: Sequence[Queue]) -> int:

@@ -47,14 +47,16 @@ class Relay(AbstractContextManager["Relay"]):
         self._has_destination = asyncio.Event()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
-        with ExitStack() as unless_started:
-            unless_started.callback(self._stop)
-            starting = asyncio.start_server(self._connect, hosts, port, backlog=WAITING)
-            self._server = self._run(starting)
-            unless_started.pop_all()
+        with ExitStack() as cleanup:
+            cleanup.callback(self._stop)
+            start_coroutine = asyncio.start_server(
+                self._handle_client, hosts, port, backlog=WAITING
+            )
+            self._server = self._run(start_coroutine)
+            cleanup.pop_all()
 
     @property
-    def connections(self) -> int:
+    def connection_count(self) -> int:
         """How many clients are connected."""
         return len(self._clients)
 
@@ -87,7 +89,9 @@ class Relay(AbstractContextManager["Relay"]):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _connect(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+    async def _handle_client(
+        self, requests: asyncio.StreamReader, client: asyncio.StreamWriter
+    ) -> None:
         """Proxy a client connection until it is closed."""
         connection = client.get_extra_info("socket")
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -95,13 +99,13 @@ class Relay(AbstractContextManager["Relay"]):
         writers = [client]
         try:
             await self._has_destination.wait()
-            replies, server = await self._open()
+            replies, server = await self._connect_upstream()
             writers.append(server)
-            async with asyncio.TaskGroup() as directions:
-                request_task = directions.create_task(_pass_on(requests, server))
+            async with asyncio.TaskGroup() as task_group:
+                request_task = task_group.create_task(_pass_on(requests, server))
                 self._request_tasks.add(request_task)
                 request_task.add_done_callback(self._request_tasks.discard)
-                directions.create_task(_pass_on(replies, client))
+                task_group.create_task(_pass_on(replies, client))
         except* OSError:
             pass  # one side is gone, or the server is down
         finally:
@@ -109,7 +113,7 @@ class Relay(AbstractContextManager["Relay"]):
             for writer in writers:
                 writer.close()
 
-    async def _open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def _connect_upstream(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         assert self._destination is not None  # noqa: S101  it is known
         if self._destination.path:
             return await asyncio.open_unix_connection(self._destination.path)
@@ -138,15 +142,15 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
         self._relay: Relay | None = None
 
     @property
-    def connections(self) -> int:
+    def connection_count(self) -> int:
         """How many clients use the old address."""
-        return 0 if self._relay is None else self._relay.connections
+        return 0 if self._relay is None else self._relay.connection_count
 
     def prepare(self, leader: MovingServer) -> None:
         """Record the old server's spare port in the marker, so a later run can find the server."""
-        note = leader.look().note
-        if note is not None and not note.spare_port:
-            leader.write_note(msgspec.structs.replace(note, spare_port=ports.free_port()))
+        marker = leader.inspect().note
+        if marker is not None and not marker.spare_port:
+            leader.write_marker(msgspec.structs.replace(marker, spare_port=ports.free_port()))
 
     def hold(self, leader: MovingServer) -> None:
         """Accept connections at the old address, and let them wait.
@@ -154,15 +158,15 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
         Raises:
             MigrateError: `migrate.clients` if the address cannot be bound.
         """
-        note = leader.look().note
-        if self._relay is not None or note is None:
+        marker = leader.inspect().note
+        if self._relay is not None or marker is None:
             return
-        hosts = self._source.hosts()
-        self._source.move_aside(note.spare_port)
+        hosts = self._source.get_bind_addresses()
+        self._source.change_port(marker.spare_port)
         try:
             self._relay = Relay(hosts, self._source.usual.port)
         except OSError as error:
-            self._source.move_back()
+            self._source.restore_port()
             raise _cannot_listen(self._source.usual, error) from error
 
     def send_to(self, server: MovingServer) -> None:
@@ -211,10 +215,10 @@ def refuse_copying(source: MovingServer, target: MovingServer) -> None:
     Raises:
         MigrateError: `migrate.clients`.
     """
-    new = target.look()
+    new = target.inspect()
     if new.note is None:
         source.take_inventory()
-    old = source.look()
+    old = source.inspect()
     if new.note is None and (why := compatibility.why_copied(old, new)):
         raise _not_forwarded(f"{why}, so clients would be blocked while all keys are copied")
     if new.note is not None and new.note.copying:

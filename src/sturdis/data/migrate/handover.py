@@ -95,17 +95,17 @@ class Handover:
         copies: bool = False,
     ) -> None:
         self._grace = grace
-        self._copies = copies
+        self._force_copy = copies
         self._servers = {Side.SOURCE: source, Side.TARGET: target}
         self._clients = clients
-        self._tell = tell
+        self._on_progress = tell
         self._queues: Sequence[Queue] = ()
         self._paused_side: Side | None = None
         self._paused_at = 0.0
         self._may_reopen = False
-        self._added: int | None = None
+        self._added_job_count: int | None = None
         self._sent_to: Side | None = None
-        self._compared_at: int | None = None
+        self._compared_offset: int | None = None
         self.replicas = 0
         """How many replicas of the new server must have all data."""
         self.paused = 0.0
@@ -117,11 +117,11 @@ class Handover:
         self.still_open = False
         """Whether the former master could not be made read-only."""
 
-    def look(self) -> Pair:
+    def inspect(self) -> Pair:
         """Return the current state of both servers."""
         with self._reply_timeouts():
-            source, target = (server.look() for server in self._servers.values())
-        can_load = not self._copies
+            source, target = (server.inspect() for server in self._servers.values())
+        can_load = not self._force_copy
         pair = Pair(
             observed.standing(source, target, may_follow=can_load),
             observed.standing(target, source, may_follow=can_load),
@@ -131,42 +131,42 @@ class Handover:
         if pair.source.can_resume and pair.source.role is Role.CLOSED:
             can_resume = not way_back.writes_unknown_to(*self._servers.values())
             pair = replace(pair, source=replace(pair.source, can_resume=can_resume))
-        return pair if self._paused_side or not pair.has_turned else self._with_job_count(pair)
+        return pair if self._paused_side or not pair.has_switched else self._attach_job_count(pair)
 
     @contextmanager
     def _reply_timeouts(self) -> Iterator[None]:
         """Use a long reply timeout on both links, or the normal one while clients are paused."""
         seconds = SILENT_SECONDS if self._paused_side is None else REPLY_SECONDS
         source, target = self._servers.values()
-        with source.link.patient(seconds), target.link.patient(seconds):
+        with source.link.override_timeout(seconds), target.link.override_timeout(seconds):
             yield
 
     def do(self, step: Step) -> None:
         """Carry out one step."""
-        acts = {
-            Act.NOTE: self._note,
-            Act.FOLLOW: self._follow,
-            Act.SYNC: self._await_data,
-            Act.RECEIVE: self._receive,
-            Act.HOLD: self._hold,
-            Act.CLOSE: self._close,
+        handlers = {
+            Act.NOTE: self._create_marker,
+            Act.FOLLOW: self._start_replication,
+            Act.SYNC: self._wait_for_sync,
+            Act.RECEIVE: self._prepare_for_copy,
+            Act.HOLD: self._pause_and_compare,
+            Act.CLOSE: self._make_read_only,
             Act.COPY: self._copy,
             Act.PROMOTE: self._promote,
-            Act.SETTLE: self._settle,
-            Act.RELEASE: self._release,
-            Act.FORGET: self._forget,
+            Act.SETTLE: self._record_switch,
+            Act.RELEASE: self._redirect_clients,
+            Act.FORGET: self._remove_marker,
         }
         with self._reply_timeouts():
-            acts[step.act](step.on)
+            handlers[step.act](step.on)
 
-    def end(self) -> None:
+    def clean_up(self) -> None:
         """Resume paused clients on their original server, and re-enable Sentinel failover.
 
         That server accepts writes again, unless the other one may already have been promoted.
         """
-        self._release_paused()
+        self._resume_paused_clients()
         with suppress(SturdisError):  # `finish` reports it, unless there is another error already
-            resume_failovers(*self._both(Side.TARGET), self._tell)
+            resume_failovers(*self._get_servers(Side.TARGET), self._on_progress)
 
     def finish(self, goal: Goal) -> None:
         """Re-enable Sentinel failover, and wait until the new server's replicas are in sync.
@@ -174,11 +174,11 @@ class Handover:
         Raises:
             MigrateError: `migrate.not_synced`, or a sentinel cannot be configured.
         """
-        resume_failovers(*self._both(Side.TARGET), self._tell)
+        resume_failovers(*self._get_servers(Side.TARGET), self._on_progress)
         if goal is not Goal.ABORT:
-            await_replicas(self._servers[Side.TARGET], self.replicas, self._tell)
+            await_replicas(self._servers[Side.TARGET], self.replicas, self._on_progress)
 
-    def _release_paused(self) -> None:
+    def _resume_paused_clients(self) -> None:
         if self._paused_side is None:
             return
         leader, self._paused_side = self._servers[self._paused_side], None
@@ -187,98 +187,102 @@ class Handover:
         leader.resume()
         self._clients.send_to(leader)
         if leader is self._servers[Side.SOURCE]:
-            leader.move_back()
+            leader.restore_port()
 
-    def _both(self, side: Side) -> tuple[MovingServer, MovingServer]:
+    def _get_servers(self, side: Side) -> tuple[MovingServer, MovingServer]:
         """Return both servers, starting with the one on the given side."""
         return self._servers[side], self._servers[side.other]
 
-    def _with_job_count(self, pair: Pair) -> Pair:
+    def _attach_job_count(self, pair: Pair) -> Pair:
         """Add the former master's total job count to the pair, to detect jobs added there later."""
         old = pair.writer.other
-        if self._added is None:
+        if self._added_job_count is None:
             link = self._servers[old].link
-            self._added = contents.added(link, contents.names(link))
-        return replace(pair, **{old.value: replace(pair.of(old), added=self._added)})
+            self._added_job_count = contents.added(link, contents.names(link))
+        return replace(
+            pair, **{old.value: replace(pair.get_server(old), added=self._added_job_count)}
+        )
 
-    def _note(self, side: Side) -> None:
-        source, target = self._both(side)
-        original_settings = target.settings(*SETTINGS, RELAXED)
+    def _create_marker(self, side: Side) -> None:
+        source, target = self._get_servers(side)
+        original_settings = target.get_settings(*SETTINGS, RELAXED)
         now = int(time.time())
-        source.write_note(
+        source.write_marker(
             Note(uuid.uuid4().hex, str(source), str(target), now, settings=original_settings)
         )
 
-    def _follow(self, side: Side) -> None:
-        server, other = self._both(side)
-        self._tell(f"starting replication from {other} to {server}")
-        observation, leader = server.look(), other.look()
+    def _start_replication(self, side: Side) -> None:
+        server, other = self._get_servers(side)
+        self._on_progress(f"starting replication from {other} to {server}")
+        observation, leader = server.inspect(), other.inspect()
         if (
             not observed.can_resume(observation, leader)
             or _current_note(other).failed_writes is None
         ):
-            other.write_note(_current_note(other, failed_writes=observation.failed_writes))
-        server.follow(other)
+            other.write_marker(_current_note(other, failed_writes=observation.failed_writes))
+        server.replicate_from(other)
 
-    def _receive(self, side: Side) -> None:
-        server, other = self._both(side)
-        if not server.look().is_empty:
+    def _prepare_for_copy(self, side: Side) -> None:
+        server, other = self._get_servers(side)
+        if not server.inspect().is_empty:
             server.discard_old_copy(other)
         server.promote()
-        server.write_note(_current_note(other, copying=True, is_left=False))
+        server.write_marker(_current_note(other, copying=True, is_left=False))
 
-    def _await_data(self, side: Side) -> None:
+    def _wait_for_sync(self, side: Side) -> None:
         """Wait until the replica has completed its initial sync.
 
         On a MigrateError, stop the follower's replication and re-raise. Otherwise it would keep
         asking for full syncs, and each may make the leader fork.
         """
-        follower, leader = self._both(side)
+        follower, leader = self._get_servers(side)
         try:
-            self._watch_data(follower, leader)
+            self._monitor_sync(follower, leader)
         except MigrateError:
             follower.close()
             raise
 
-    def _watch_data(self, follower: MovingServer, leader: MovingServer) -> None:
-        last, since = "", time.monotonic()
-        max_syncs = number(leader.look().info, "sync_full") + ATTEMPTS
+    def _monitor_sync(self, follower: MovingServer, leader: MovingServer) -> None:
+        last_stage, last_progress_at = "", time.monotonic()
+        max_syncs = number(leader.inspect().info, "sync_full") + ATTEMPTS
         for observation, sender in self._poll_both(follower, leader):
             if observed.standing(observation, sender).is_synced:
                 return
             if observation.is_master:
                 raise _promoted(follower, leader)
             stage = _sync_progress(observation, sender)
-            self._tell(stage)
-            if stage != last:
-                last, since = stage, time.monotonic()
-            if time.monotonic() - since > SILENT_SECONDS:
+            self._on_progress(stage)
+            if stage != last_stage:
+                last_stage, last_progress_at = stage, time.monotonic()
+            if time.monotonic() - last_progress_at > SILENT_SECONDS:
                 raise _not_synced(follower, leader, stage)
             if number(sender.info, "sync_full") > max_syncs:
                 raise _too_many_syncs(follower, leader)
 
     def _poll_both(
-        self, follower: MovingServer, leader: MovingServer, every: float = POLL_SECONDS
+        self, follower: MovingServer, leader: MovingServer, interval: float = POLL_SECONDS
     ) -> Iterator[tuple[Observed, Observed]]:
         while True:
-            yield follower.look(), leader.look()
-            clock.sleep(every)
+            yield follower.inspect(), leader.inspect()
+            clock.sleep(interval)
 
-    def _hold(self, side: Side) -> None:
+    def _pause_and_compare(self, side: Side) -> None:
         """Pause writes, wait until the follower has caught up, and compare both servers."""
-        leader, follower = self._both(side)
-        follows = observed.role_of(follower.look(), leader.look()) is Role.FOLLOWER
-        if follows and side is Side.SOURCE:
-            await_replicas(self._servers[Side.TARGET], self.replicas, self._tell)
-        suspects = self._suspects() if follows and side is Side.TARGET else ()
+        leader, follower = self._get_servers(side)
+        is_replicating = observed.role_of(follower.inspect(), leader.inspect()) is Role.FOLLOWER
+        if is_replicating and side is Side.SOURCE:
+            await_replicas(self._servers[Side.TARGET], self.replicas, self._on_progress)
+        mismatched_keys = (
+            self._find_mismatched_keys() if is_replicating and side is Side.TARGET else ()
+        )
         self._clients.prepare(leader)
         self._queues = contents.names(leader.link)
         contents.load_scripts(follower.link)
-        questions = contents.questions(self._queues)
-        self._tell("pausing writes")
-        if not follows:
-            self._await_departure(leader)
-            self._await_departure(follower)  # Writes there would be overwritten by the copy.
+        queries = contents.questions(self._queues)
+        self._on_progress("pausing writes")
+        if not is_replicating:
+            self._wait_for_disconnect(leader)
+            self._wait_for_disconnect(follower)  # Writes there would be overwritten by the copy.
             self._paused_side, self._paused_at = side, time.monotonic()
             return  # clients are gone, and keys are copied once the master is read-only
         _require_complete(follower, leader)
@@ -286,139 +290,148 @@ class Handover:
         with self._reply_timeouts():  # Re-enter for the shorter timeout, now that clients wait.
             self._clients.hold(leader)
             self._paused_at = time.monotonic()
-            leader.pause_and_cut_clients(HOLD_SECONDS, self._grace)
-            self._await_writes(follower, leader)
+            leader.pause_and_disconnect(HOLD_SECONDS, self._grace)
+            self._wait_for_catch_up(follower, leader)
             _require_complete(follower, leader)
-            differs = contents.difference(leader.link, follower.link, questions)
-            differs = differs or comparison.difference(
-                leader.link, follower.link, suspects, RECHECK_SECONDS
+            difference = contents.difference(leader.link, follower.link, queries)
+            difference = difference or comparison.difference(
+                leader.link, follower.link, mismatched_keys, RECHECK_SECONDS
             )
-            self._compared_at = leader.look().written
+            self._compared_offset = leader.inspect().replication_offset
         if time.monotonic() - self._paused_at > HOLD_SECONDS + self._grace:
             raise _too_slow(leader)
-        if differs:
-            raise _different(leader, follower, differs)
+        if difference:
+            raise _different(leader, follower, difference)
 
-    def _suspects(self) -> Sequence[comparison.Key]:
+    def _find_mismatched_keys(self) -> Sequence[comparison.Key]:
         """Return the keys whose values differ, if the servers run different versions."""
-        old, new = self._both(Side.SOURCE)
-        if old.look().release == new.look().release:
+        old, new = self._get_servers(Side.SOURCE)
+        if old.inspect().release == new.inspect().release:
             return ()
         return comparison.suspects(
-            new.link, old.link, lambda keys: self._tell(f"comparing keys: {keys:,} checked")
+            new.link, old.link, lambda keys: self._on_progress(f"comparing keys: {keys:,} checked")
         )
 
-    def _await_departure(self, server: MovingServer) -> None:
+    def _wait_for_disconnect(self, server: MovingServer) -> None:
         """Wait for all clients to disconnect, since a copy cannot pause or forward them."""
         clients = self._clients
         if not isinstance(clients, LeavingClients):
-            clients = LeavingClients(WAIT_SECONDS, self._tell)
+            clients = LeavingClients(WAIT_SECONDS, self._on_progress)
         clients.prepare(server)
 
-    def _await_writes(self, follower: MovingServer, leader: MovingServer) -> None:
+    def _wait_for_catch_up(self, follower: MovingServer, leader: MovingServer) -> None:
         """Wait until the follower has reached the paused leader's replication offset."""
         deadline = time.monotonic() + REST_SECONDS
-        for observation, sender in self._poll_both(follower, leader, every=0.002):
-            same = observation.info.get("master_replid") == sender.info.get("master_replid")
-            if same and observed.received(observation, sender) >= sender.written:
+        for observation, sender in self._poll_both(follower, leader, interval=0.002):
+            has_same_replid = observation.info.get("master_replid") == sender.info.get(
+                "master_replid"
+            )
+            if (
+                has_same_replid
+                and observed.received(observation, sender) >= sender.replication_offset
+            ):
                 return
-            if not same or time.monotonic() > deadline:
+            if not has_same_replid or time.monotonic() > deadline:
                 raise _not_synced(follower, leader, "the last writes were not replicated")
 
-    def _close(self, side: Side) -> None:
+    def _make_read_only(self, side: Side) -> None:
         self._may_reopen = self._paused_side is side
-        self._added = None  # recount, as jobs may have been added since
+        self._added_job_count = None  # recount, as jobs may have been added since
         self._servers[side].close()
 
     def _promote(self, side: Side) -> None:
         """Promote a server once it has caught up with the read-only former master."""
-        server, other = self._both(side)
-        observation, closed = server.look(), other.look()
+        server, other = self._get_servers(side)
+        observation, other_state = server.inspect(), other.inspect()
         # A closed Redis 6.2 has dropped its replicas, so it no longer reports a Dragonfly's offset.
-        is_compared = closed.written == self._compared_at
-        if observed.role_of(observation, closed) is Role.FOLLOWER and not is_compared:
-            self._await_writes(server, other)
+        is_compared = other_state.replication_offset == self._compared_offset
+        if observed.role_of(observation, other_state) is Role.FOLLOWER and not is_compared:
+            self._wait_for_catch_up(server, other)
         self._may_reopen = False
         server.promote()
 
     def _copy(self, side: Side) -> None:
         """Copy all keys and functions from the former master, then verify that the jobs match."""
-        server, closed = self._both(side)
-        if closed.look().is_master:  # clients may have reconnected
-            self._await_departure(closed)
-        functions.copy(closed.link, server.link)
-        total = sum(contents.keys(closed.link).values())
-        with ForeignChanges(server.link, server.address) as foreign:
+        server, source = self._get_servers(side)
+        if source.inspect().is_master:  # clients may have reconnected
+            self._wait_for_disconnect(source)
+        functions.copy(source.link, server.link)
+        total = sum(contents.keys(source.link).values())
+        with ForeignChanges(server.link, server.address) as external_changes:
 
-            def tell(copied: int) -> None:
-                if changed_keys := foreign.lasting():
-                    raise _used_already(server, closed, changed_keys)
-                self._tell(f"copying keys: {copied:,} of {total:,}")
+            def on_progress(copied: int) -> None:
+                if changed_keys := external_changes.count_changed_keys():
+                    raise _used_already(server, source, changed_keys)
+                self._on_progress(f"copying keys: {copied:,} of {total:,}")
 
             key_copy.copy_all(
-                closed.link,
+                source.link,
                 server.link,
-                tell,
+                on_progress,
                 without=NOTE_KEY.encode(),
-                passing=foreign.passing,
-                fields_expire=inventory.fields_expire(closed.link, closed.look()),
+                passing=external_changes.passing,
+                fields_expire=inventory.fields_expire(source.link, source.inspect()),
             )
-        questions = contents.questions(contents.names(closed.link))
-        if differs := contents.difference(closed.link, server.link, questions):
-            raise _different(closed, server, differs)
-        server.write_note(_current_note(server, copying=False))
+        queries = contents.questions(contents.names(source.link))
+        if difference := contents.difference(source.link, server.link, queries):
+            raise _different(source, server, difference)
+        server.write_marker(_current_note(server, copying=False))
 
-    def _settle(self, side: Side) -> None:
+    def _record_switch(self, side: Side) -> None:
         """Advance the new master's job ID counters, and record the switch in its marker."""
-        server, other = self._both(side)
-        self._added = None
-        note = _current_note(server)
+        server, other = self._get_servers(side)
+        self._added_job_count = None
+        marker = _current_note(server)
         if side is Side.TARGET:
-            size = backlog.size_within_memory(BACKLOG, server.look().info)
+            size = backlog.size_within_memory(BACKLOG, server.inspect().info)
             server.configure(SETTINGS | {"repl-backlog-size": str(size)})
         queues = self._queues or contents.names(server.link)
         old_job_count = contents.added(other.link, queues)
         contents.raise_ids(server.link, queues)
-        closed = other.look()
-        closed_at = "" if closed.is_master else closed.place_in_history
-        note = replace(
-            note, turn=note.turn + 1, writer=side, left=old_job_count, closed_at=closed_at
+        other_state = other.inspect()
+        closed_at = "" if other_state.is_master else other_state.replication_position
+        marker = replace(
+            marker, turn=marker.turn + 1, writer=side, left=old_job_count, closed_at=closed_at
         )
-        unknown = inventory.unknown_writes(server.link, other.link)
-        note = replace(note, failed_writes=closed.failed_writes, unknown_writes=unknown)
-        server.write_note(replace(note, is_left=False))
+        unsupported_writes = inventory.unknown_writes(server.link, other.link)
+        marker = replace(
+            marker, failed_writes=other_state.failed_writes, unknown_writes=unsupported_writes
+        )
+        server.write_marker(replace(marker, is_left=False))
 
-    def _release(self, side: Side) -> None:
+    def _redirect_clients(self, side: Side) -> None:
         """Route clients to the given server, and force existing clients to reconnect."""
-        server, other = self._both(side)
+        server, other = self._get_servers(side)
         other.renew_pause()  # Redirecting the clients can be slow.
         self._clients.send_to(server)
         if side is Side.SOURCE:
-            server.move_back()
-        if observed.role_of(other.look(), server.look()) is Role.CLOSED:
-            other.cut_clients()
+            server.restore_port()
+        if observed.role_of(other.inspect(), server.inspect()) is Role.CLOSED:
+            other.disconnect_clients()
         paused_side, self._paused_side = self._paused_side, None
         if paused_side is not None:
             self.paused = time.monotonic() - self._paused_at
         self._sent_to = side
-        server.restore_access(other)
+        server.restore_replication_auth(other)
         self.astray = tuple(self._clients.see_off(other))
         if paused_side is not None:
             self._servers[paused_side].resume()
-        former = other.look()
-        closed = not former.is_master
-        self.still_open = not closed and former.note is not None and former.note.is_left
-        both = (server, other) if closed else (server,)
-        self.forgetful = tuple(member for member in both if not member.remember_role())
+        former_master = other.inspect()
+        is_read_only = not former_master.is_master
+        self.still_open = (
+            not is_read_only and former_master.note is not None and former_master.note.is_left
+        )
+        affected_servers = (server, other) if is_read_only else (server,)
+        self.forgetful = tuple(member for member in affected_servers if not member.persist_role())
 
-    def _forget(self, side: Side) -> None:
+    def _remove_marker(self, side: Side) -> None:
         server = self._servers[side]
-        note = server.look().note
-        if note is not None:
+        marker = server.inspect().note
+        if marker is not None:
             target = self._servers[Side.TARGET]
-            target.configure(note.settings)
-            target.remember_role()
-        server.write_note(None)
+            target.configure(marker.settings)
+            target.persist_role()
+        server.write_marker(None)
 
 
 def _current_note(server: MovingServer, **changes: Any) -> Note:
@@ -427,15 +440,15 @@ def _current_note(server: MovingServer, **changes: Any) -> Note:
     Raises:
         MigrateError: `migrate.unclear`: somebody has removed it.
     """
-    note = server.look().note
-    if note is None:
+    marker = server.inspect().note
+    if marker is None:
         raise MigrateError(
             "migrate.unclear",
             f"the migration marker is missing from {server}",
             why="the key sturdis:migrate was deleted or overwritten",
             do="run the same command again to see your options",
         )
-    return replace(note, **changes)
+    return replace(marker, **changes)
 
 
 def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
@@ -446,7 +459,7 @@ def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
     Raises:
         MigrateError: `migrate.not_synced`, `migrate.differs`.
     """
-    observation, sender = follower.look(), leader.look()
+    observation, sender = follower.inspect(), leader.inspect()
     if observation.is_master:
         raise _promoted(follower, leader)
     if observed.has_dropped_writes(observation, sender):
@@ -480,15 +493,15 @@ def _different(old: MovingServer, new: MovingServer, why: str) -> MigrateError:
     )
 
 
-def _used_already(server: MovingServer, closed: MovingServer, keys: int) -> MigrateError:
-    queues = PLAIN.sturdis("queues", str(server))
+def _used_already(server: MovingServer, source: MovingServer, key_count: int) -> MigrateError:
+    queues_command = PLAIN.sturdis("queues", str(server))
     return MigrateError(
         "migrate.clients",
         f"clients started writing to {server} before all keys were copied",
-        why=f"they changed {counted(keys, 'key')}, which the copy would overwrite",
+        why=f"they changed {counted(key_count, 'key')}, which the copy would overwrite",
         do="stop these clients, and check which jobs they added:\n"
-        f"  {queues}\n"
-        f"Add those jobs to {closed}, which accepts writes again.\n"
+        f"  {queues_command}\n"
+        f"Add those jobs to {source}, which accepts writes again.\n"
         f"Then empty {server} and run the same command again",
     )
 
@@ -500,7 +513,7 @@ def _sync_progress(follower: Observed, leader: Observed) -> str:
         return f"transferring data: {human_bytes(bytes_left)} left"
     if follower.info.get("loading") == "1":
         return f"loading the transferred data: {follower.info.get('loading_loaded_perc', '0')}%"
-    replica = leader.replica(follower)
+    replica = leader.find_replica(follower)
     if replica is None:
         return "waiting for the replica to connect"
     return f"preparing the data for replication ({replica.get('state', 'unknown')})"

@@ -42,30 +42,34 @@ def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text:
     is_dragonfly = servers.is_dragonfly(seen.info)
     # Dragonfly's INFO omits hashes with expiring fields, and Redis counts them even after HPERSIST.
     may_expire = is_dragonfly or replies.fields_expire(seen.info)
-    is_new = seen.release.product == "redis" and seen.release.version >= FIRST_WITH_MORE
-    if not (is_new or may_expire or seen.modules.keys() - {"lua"}):
+    has_new_types = seen.release.product == "redis" and seen.release.version >= FIRST_WITH_MORE
+    if not (has_new_types or may_expire or seen.modules.keys() - {"lua"}):
         return Inventory(fields_expire=False)
-    expiring, encoded = None, False
-    counts, examples, read, idempotent = Counter[str](), dict[str, bytes](), 0, 0
-    for kinds in _types(link):
-        counts.update(kinds.values())
-        examples |= {kind: key for key, kind in kinds.items()}
-        hashes = _of_type(kinds, "hash")
-        if may_expire and expiring is None:
-            expiring = _hash_with_expiry(link, hashes)
-        if is_new and not is_dragonfly:
-            encodings = [] if encoded else [("OBJECT", "ENCODING", key) for key in hashes]
-            encoded = encoded or b"listpackex" in link.call_all(encodings)
-            idempotent += _count_idempotent(link, _of_type(kinds, "stream"))
-        read += len(kinds)
-        if read > QUIET_KEYS:
-            tell(f"checking key types: {read:,} keys so far")
+    expiring_hash, has_expiry_encoding = None, False
+    counts, examples, scanned_count, idempotent_count = Counter[str](), dict[str, bytes](), 0, 0
+    for key_types in _types(link):
+        counts.update(key_types.values())
+        examples |= {kind: key for key, kind in key_types.items()}
+        hashes = _of_type(key_types, "hash")
+        if may_expire and expiring_hash is None:
+            expiring_hash = _hash_with_expiry(link, hashes)
+        if has_new_types and not is_dragonfly:
+            encodings = (
+                [] if has_expiry_encoding else [("OBJECT", "ENCODING", key) for key in hashes]
+            )
+            has_expiry_encoding = has_expiry_encoding or b"listpackex" in link.call_all(encodings)
+            idempotent_count += _count_idempotent(link, _of_type(key_types, "stream"))
+        scanned_count += len(key_types)
+        if scanned_count > QUIET_KEYS:
+            tell(f"checking key types: {scanned_count:,} keys so far")
     other_keys = (
         OtherKeys(kind, counts[kind], printable(examples[kind].decode(errors="replace")))
         for kind in sorted(counts.keys() - {*key_copy.FIRST, "none"})
     )
-    example = printable((expiring or b"").decode(errors="replace"))
-    return Inventory(tuple(other_keys), expiring is not None, encoded, idempotent, example)
+    example = printable((expiring_hash or b"").decode(errors="replace"))
+    return Inventory(
+        tuple(other_keys), expiring_hash is not None, has_expiry_encoding, idempotent_count, example
+    )
 
 
 def fields_expire(link: Link, seen: Observed) -> bool:
@@ -80,20 +84,20 @@ def _types(link: Link) -> Iterator[Mapping[bytes, str]]:
     for db in keyspace.databases(link):
         with keyspace.selected(link, db):
             for keys in steps(link, at_once=key_copy.AT_ONCE):
-                kinds = ask(link, (("TYPE", key) for key in keys))
-                yield dict(zip(keys, map(text, kinds), strict=True))
+                key_types = ask(link, (("TYPE", key) for key in keys))
+                yield dict(zip(keys, map(text, key_types), strict=True))
 
 
-def _of_type(kinds: Mapping[bytes, str], wanted: str) -> list[bytes]:
-    return [key for key, kind in kinds.items() if kind == wanted]
+def _of_type(key_types: Mapping[bytes, str], key_type: str) -> list[bytes]:
+    return [key for key, kind in key_types.items() if kind == key_type]
 
 
 def _hash_with_expiry(link: Link, hashes: Sequence[bytes]) -> bytes | None:
     """Return the first of `hashes` in which a field expires."""
     fields = zip(hashes, ask(link, (("HKEYS", key) for key in hashes)), strict=True)
-    filled = {key: names for key, names in fields if isinstance(names, tuple) and names}
-    commands = [("HTTL", key, "FIELDS", len(names), *names) for key, names in filled.items()]
-    for key, reply in zip(filled, link.call_all(commands), strict=True):
+    fields_by_key = {key: names for key, names in fields if isinstance(names, tuple) and names}
+    commands = [("HTTL", key, "FIELDS", len(names), *names) for key, names in fields_by_key.items()]
+    for key, reply in zip(fields_by_key, link.call_all(commands), strict=True):
         if isinstance(reply, tuple) and any(count(seconds) >= 0 for seconds in reply):
             return key
     return None
@@ -134,5 +138,7 @@ def _flags(reply: replies.Reply) -> Sequence[str]:
 
 def count_databases(link: Link, needed: int) -> int:
     """Return how many of the first `needed` databases a server has; CONFIG may be denied."""
-    selected = link.call_all([*(("SELECT", db) for db in range(1, needed)), ("SELECT", link.db)])
-    return 1 + sum(not isinstance(reply, ErrorReply) for reply in selected[:-1])
+    select_replies = link.call_all(
+        [*(("SELECT", db) for db in range(1, needed)), ("SELECT", link.db)]
+    )
+    return 1 + sum(not isinstance(reply, ErrorReply) for reply in select_replies[:-1])

@@ -79,7 +79,7 @@ class Observed(Struct, frozen=True):
         return servers.other_product(self.info) or str(self.release)
 
     @property
-    def expires_fields(self) -> bool:
+    def supports_field_expiry(self) -> bool:
         """Whether the server supports a TTL on single hash fields."""
         return self.release.version[:2] >= FIELDS_EXPIRE[self.release.product]
 
@@ -119,20 +119,20 @@ class Observed(Struct, frozen=True):
         return not self.has_functions and self.key_counts in ({}, {0: own_keys})
 
     @property
-    def written(self) -> int:
+    def replication_offset(self) -> int:
         """The server's replication offset, in bytes."""
         return replies.number(self.info, "master_repl_offset")
 
     @property
-    def place_in_history(self) -> str:
+    def replication_position(self) -> str:
         """Its replication id and offset, which change with every write and every restart."""
-        return f"{self.info.get('master_replid')}:{self.written}"
+        return f"{self.info.get('master_replid')}:{self.replication_offset}"
 
     @property
     def replicas(self) -> tuple[Mapping[str, str], ...]:
         """The fields of each `slaveN` line of INFO."""
         count = replies.number(self.info, "connected_slaves")
-        return tuple(replies.parts(self.info.get(f"slave{at}", "")) for at in range(count))
+        return tuple(replies.parts(self.info.get(f"slave{index}", "")) for index in range(count))
 
     def count_replicas_at(self, offset: int) -> int:
         """Count replicas that have acknowledged `offset`, excluding backup processes (port 0)."""
@@ -143,7 +143,7 @@ class Observed(Struct, frozen=True):
             for replica in self.replicas
         )
 
-    def replica(self, follower: "Observed") -> Mapping[str, str] | None:
+    def find_replica(self, follower: "Observed") -> Mapping[str, str] | None:
         """Return the INFO fields of a replica, matched by port; None if it is not connected.
 
         In Kubernetes all replicas may have the same port and appear with their node's address. If
@@ -185,9 +185,9 @@ def can_load(server: Observed, other: Observed) -> bool:
     """
     if servers.is_dragonfly(other.info) or other.is_watched or lacking_modules(server, other):
         return False
-    is_alike = server.release.product == other.release.product and server.expires_fields
+    is_compatible = server.release.product == other.release.product and server.supports_field_expiry
     has_format = other.has_expiry_encoding or replies.fields_expire(other.info)
-    if has_format and (not is_alike or servers.is_dragonfly(server.info)):
+    if has_format and (not is_compatible or servers.is_dragonfly(server.info)):
         return False
     return servers.can_follow(server.release, other.release, relaxed=True)
 
@@ -208,8 +208,8 @@ def lacking_modules(server: Observed, other: Observed) -> list[str]:
 
 def has_dropped_writes(server: Observed, other: Observed) -> bool:
     """Return whether commands replicated from `other` have failed since the last clean sync."""
-    before = None if other.note is None else other.note.failed_writes
-    return before is not None and server.failed_writes > before
+    baseline = None if other.note is None else other.note.failed_writes
+    return baseline is not None and server.failed_writes > baseline
 
 
 def role_of(server: Observed, other: Observed) -> Role:
@@ -228,7 +228,7 @@ def _is_synced(follower: Observed, leader: Observed) -> bool:
     Its own INFO is not enough: Dragonfly reports `up` before it has received a key. The marker must
     have arrived, and the leader must list the replica as online.
     """
-    replica = leader.replica(follower)
+    replica = leader.find_replica(follower)
     return (
         follower.info.get("master_link_status") == "up"
         and follower.info.get("master_sync_in_progress") == "0"
@@ -247,7 +247,7 @@ def received(follower: Observed, leader: Observed) -> int:
     """
     if "dragonfly_version" not in follower.info:
         return replies.number(follower.info, "slave_repl_offset")
-    replica = leader.replica(follower) or {}
+    replica = leader.find_replica(follower) or {}
     return replies.number(replica, "offset")
 
 
@@ -256,24 +256,28 @@ def can_resume(server: Observed, other: Observed) -> bool:
 
     That implies that all its data came from the other's history, with no writes of its own since.
     """
-    history, offset = server.info.get("master_replid"), server.written
+    replication_id, offset = server.info.get("master_replid"), server.replication_offset
     if server.is_empty or other.info.get("repl_backlog_active") != "1":
         return False
     if other.is_watched or has_dropped_writes(server, other):
         return False
-    shared = history == other.info.get("master_replid") or (
-        history == other.info.get("master_replid2")
+    has_shared_history = replication_id == other.info.get("master_replid") or (
+        replication_id == other.info.get("master_replid2")
         and offset < replies.number(other.info, "second_repl_offset")
     )
-    first = replies.number(other.info, "repl_backlog_first_byte_offset")
+    backlog_start = replies.number(other.info, "repl_backlog_first_byte_offset")
     max_lag = replies.number(other.info, "repl_backlog_size") * MOST_OF_BACKLOG
-    return shared and first <= offset + 1 and 0 <= other.written - offset <= max_lag
+    return (
+        has_shared_history
+        and backlog_start <= offset + 1
+        and 0 <= other.replication_offset - offset <= max_lag
+    )
 
 
 def can_replace(server: Observed, other: Observed) -> bool:
     """Return whether a server holds only stale data and has enough memory for a resync."""
     limit = replies.number(server.info, "maxmemory")
-    room = limit or replies.number(server.info, "total_system_memory")
-    needed = sum(replies.number(side.info, "used_memory") for side in (server, other))
-    is_old = other.note is not None and other.note.closed_at == server.place_in_history
-    return is_old and needed < room
+    capacity = limit or replies.number(server.info, "total_system_memory")
+    required_bytes = sum(replies.number(side.info, "used_memory") for side in (server, other))
+    is_stale_copy = other.note is not None and other.note.closed_at == server.replication_position
+    return is_stale_copy and required_bytes < capacity

@@ -26,63 +26,70 @@ class OldServer:
         self._cluster = cluster
         self.service = services.ref_of_host(address.host, namespace)
         self.keeper = services.keeper_ref(self.service)
-        service, keeper = self.look()
-        self.before = services.former(service, keeper)
+        service, old_server_service = self.get_services()
+        self.before = services.former(service, old_server_service)
         port = self.before.port(address.port)
         if port is None or not self.before.selector:
-            raise self._not_found(
+            raise self._not_found_error(
                 f"{self.service} does not point to any pod on port {address.port}",
                 "the Service has no selector" if port else "the Service does not define that port",
             )
-        labels = self.before.selector if keeper is None else keeper["spec"]["selector"]
+        labels = (
+            self.before.selector
+            if old_server_service is None
+            else old_server_service["spec"]["selector"]
+        )
         pods = [
             pod for pod in cluster.list(POD, self.service.namespace, labels=labels) if _runs(pod)
         ]
         if len(pods) > 1:
             pods = [pod for pod in pods if self._is_master(pod, port, address)]
         if len(pods) != 1:
-            raise self._not_found(
+            raise self._not_found_error(
                 f"{self.service} points to {len(pods) or 'no'} servers that accept writes",
                 "a migration needs exactly one writable server",
             )
         self.pod = pods[0]
         self.port = services.container_port(port, self.pod)
 
-    def look(self) -> tuple[Manifest, Manifest | None]:
+    def get_services(self) -> tuple[Manifest, Manifest | None]:
         """Return the clients' Service, and the old server's `-before-move` Service if it exists."""
-        service, keeper = self._cluster.get(self.service), self._cluster.get(self.keeper)
+        service, old_server_service = (
+            self._cluster.get(self.service),
+            self._cluster.get(self.keeper),
+        )
         if service is None:
-            raise self._not_found(
+            raise self._not_found_error(
                 f"{self.service} does not exist in namespace {self.service.namespace}",
                 "--from must be the address that clients in the cluster use",
             )
-        if keeper is not None and not owners.is_ours(keeper):
+        if old_server_service is not None and not owners.is_ours(old_server_service):
             raise ClusterError(
                 "cluster.foreign",
                 f"{self.keeper} already exists",
                 why="the migration needs to create a Service with that name for the old server",
                 do="rename or delete that Service, then run the same command again",
             )
-        return service, keeper
+        return service, old_server_service
 
     def _is_master(self, pod: Manifest, port: Mapping[str, object], address: Address) -> bool:
         number = services.container_port(port, pod)
         with (
             PortForward(self._cluster, ref_of_pod(pod), number) as forward,
-            Link(client.admitted(replace(address, path=forward.path))) as link,
+            Link(client.admitted(replace(address, path=forward.path))) as conn,
         ):
-            fields = client.info(link, "replication")
+            fields = client.info(conn, "replication")
         return not isinstance(fields, Unseen) and fields.get("role") == "master"
 
-    def _not_found(self, what: str, why: str) -> ClusterError:
-        get = self._cluster.commands.kubectl(
+    def _not_found_error(self, what: str, why: str) -> ClusterError:
+        list_command = self._cluster.commands.kubectl(
             "get", "services,endpoints", namespace=self.service.namespace
         )
         return ClusterError(
             "cluster.not_found",
             what,
             why=why,
-            do=f"list the Services and their endpoints:\n  {get}",
+            do=f"list the Services and their endpoints:\n  {list_command}",
         )
 
 

@@ -110,7 +110,7 @@ class Note(Struct, frozen=True):
     unknown_writes: Mapping[str, int] = {}
     """Call counts at switchover for write commands that the old server does not support."""
 
-    def command(self, option: str) -> str:
+    def format_command(self, option: str) -> str:
         """Return the command line to `--abort` or `--confirm` this migration."""
         return PLAIN.sturdis("migrate", "--from", self.source, "--to", self.target, option)
 
@@ -148,12 +148,12 @@ class Pair(Struct, frozen=True):
     sent_to: Side | None = None
     """The server to which this run has sent the clients, if any."""
 
-    def of(self, side: Side) -> Standing:
+    def get_server(self, side: Side) -> Standing:
         """Return the status of the server on the given side."""
         return self.source if side is Side.SOURCE else self.target
 
     @property
-    def is_one_move(self) -> bool:
+    def is_same_migration(self) -> bool:
         """Whether both servers have the marker of the same migration."""
         source, target = self.source.note, self.target.note
         return source is not None and target is not None and source.move == target.move
@@ -162,38 +162,45 @@ class Pair(Struct, frozen=True):
     def writer(self) -> Side:
         """The server with the clients' latest writes, regardless of its current role."""
         target = self.target.note
-        emptied = self.source.is_empty and self.source.note is None
-        emptied = emptied and self.target.role is Role.PRIMARY
-        if target is None or not (self.is_one_move or emptied):
+        was_emptied = self.source.is_empty and self.source.note is None
+        was_emptied = was_emptied and self.target.role is Role.PRIMARY
+        if target is None or not (self.is_same_migration or was_emptied):
             return Side.SOURCE
         source = self.source.note
         return source.writer if source is not None and source.turn > target.turn else target.writer
 
     @property
-    def has_forgotten(self) -> bool:
+    def has_lost_marker(self) -> bool:
         """Whether the source lost its marker after the switch, yet has data and accepts writes."""
         target = self.target
         has_switched = target.note is not None and target.note.writer is Side.TARGET
-        accepting = target.role is self.source.role is Role.PRIMARY
-        return has_switched and accepting and self.source.note is None and not self.source.is_empty
+        both_writable = target.role is self.source.role is Role.PRIMARY
+        return (
+            has_switched and both_writable and self.source.note is None and not self.source.is_empty
+        )
 
     @property
-    def has_turned(self) -> bool:
+    def has_switched(self) -> bool:
         """Whether clients were ever sent to the other server."""
-        note = self.of(self.writer).note
-        return note is not None and note.turn > 0
+        marker = self.get_server(self.writer).note
+        return marker is not None and marker.turn > 0
 
     @property
-    def strays(self) -> int:
+    def stray_job_count(self) -> int:
         """How many jobs were added to the former master after clients had left it.
 
         This can happen if a restart made it writable again. The count is 0 once it has the current
         master's latest marker, which means that it has been resynced.
         """
-        note, old = self.of(self.writer).note, self.of(self.writer.other)
-        if note is None or old.note is None or old.note.turn >= note.turn or not self.is_one_move:
+        marker, old = self.get_server(self.writer).note, self.get_server(self.writer.other)
+        if (
+            marker is None
+            or old.note is None
+            or old.note.turn >= marker.turn
+            or not self.is_same_migration
+        ):
             return 0
-        return max(0, old.added - note.left)
+        return max(0, old.added - marker.left)
 
 
 class Act(Enum):
@@ -227,11 +234,11 @@ def next_step(goal: Goal, seen: Pair) -> Step | None:
             `migrate.not_suited`.
     """
     for side in Side:
-        if seen.of(side).role is Role.FOREIGN:
+        if seen.get_server(side).role is Role.FOREIGN:
             raise _unclear(f"the {side.server} is a replica of a third server")
-        if seen.of(side).role is Role.FOLLOWER and seen.of(side.other).note is None:
+        if seen.get_server(side).role is Role.FOLLOWER and seen.get_server(side.other).note is None:
             raise _replica_of_others(side)
-    if seen.has_forgotten:
+    if seen.has_lost_marker:
         raise _forgotten()
     if goal is Goal.CONFIRM:
         return _confirm(seen)
@@ -244,13 +251,13 @@ def is_reached(goal: Goal, seen: Pair) -> bool:
     Raises:
         MigrateError: As for `next_step`.
     """
-    to = Side.SOURCE if goal is Goal.ABORT else Side.TARGET
-    return next_step(goal, replace(seen, sent_to=to)) is None
+    side = Side.SOURCE if goal is Goal.ABORT else Side.TARGET
+    return next_step(goal, replace(seen, sent_to=side)) is None
 
 
 def _hand_over(pair: Pair, to: Side) -> Step | None:
     """Return the next step towards making `to` the only server that accepts writes."""
-    match pair.of(to).role, pair.of(to.other).role:
+    match pair.get_server(to).role, pair.get_server(to.other).role:
         case Role.PRIMARY, Role.CLOSED:
             return _finish(pair, to)
         case Role.PRIMARY, Role.PRIMARY:
@@ -268,52 +275,52 @@ def _hand_over(pair: Pair, to: Side) -> Step | None:
 
 def _choose(pair: Pair, to: Side) -> Step | None:
     """Return the next step when both are masters: before a migration, or after a restart."""
-    note = pair.of(to).note
-    receives = note is not None and note.copying
-    if pair.is_one_move and (to is pair.writer or (pair.has_turned and not receives)):
+    marker = pair.get_server(to).note
+    is_copying = marker is not None and marker.copying
+    if pair.is_same_migration and (to is pair.writer or (pair.has_switched and not is_copying)):
         return Step(Act.CLOSE, pair.writer.other)
     return _finish(pair, to) if to is pair.writer else _follow(pair, to)
 
 
 def _take_over(pair: Pair, to: Side) -> Step:
     """Return the next step towards promoting a replica."""
-    if not pair.of(to).is_synced:
+    if not pair.get_server(to).is_synced:
         return Step(Act.SYNC, to)
     return Step(Act.CLOSE if pair.held else Act.HOLD, to.other)
 
 
 def _finish(pair: Pair, to: Side) -> Step | None:
     """Return the next step once `to` is the only server that accepts writes."""
-    note = pair.of(to).note
-    if note is None and to is Side.TARGET:
+    marker = pair.get_server(to).note
+    if marker is None and to is Side.TARGET:
         raise _emptied() if pair.target.is_empty else _confirmed(pair)
-    if note is not None and note.copying:
-        if pair.of(to.other).is_open and not pair.of(to).is_empty:
-            raise _copied_in_part(note)
+    if marker is not None and marker.copying:
+        if pair.get_server(to.other).is_open and not pair.get_server(to).is_empty:
+            raise _copied_in_part(marker)
         return Step(Act.COPY, to)
-    if note is not None and note.writer is not to:
+    if marker is not None and marker.writer is not to:
         return Step(Act.SETTLE, to)
     if pair.held or pair.sent_to is not to:
         return Step(Act.RELEASE, to)
-    return Step(Act.FORGET, to) if note is not None and to is Side.SOURCE else None
+    return Step(Act.FORGET, to) if marker is not None and to is Side.SOURCE else None
 
 
 def _follow(pair: Pair, to: Side) -> Step:
     """Return the next step of the data transfer, or raise an error if it would lose data."""
-    follower = pair.of(to)
+    follower = pair.get_server(to)
     if to is Side.SOURCE and pair.target.note is None:
         raise _emptied() if pair.target.is_empty else _confirmed(pair)
     if pair.writer is to and not follower.can_resume:
         return Step(Act.PROMOTE, to)  # clients were never switched away
-    reloads = follower.can_load or (follower.may_overwrite and to is Side.SOURCE)
-    replaces = follower.can_replace and reloads and to is not pair.writer
-    if not (follower.is_empty or follower.can_resume or replaces):
+    can_reload = follower.can_load or (follower.may_overwrite and to is Side.SOURCE)
+    can_replace = follower.can_replace and can_reload and to is not pair.writer
+    if not (follower.is_empty or follower.can_resume or can_replace):
         raise _not_empty(pair, to)
     if pair.writer is Side.SOURCE and pair.source.note is None:
         return Step(Act.NOTE, Side.SOURCE)
     if follower.can_load or follower.can_resume:
         return Step(Act.FOLLOW, to)
-    if not (pair.is_one_move and follower.note is not None and follower.note.copying):
+    if not (pair.is_same_migration and follower.note is not None and follower.note.copying):
         return Step(Act.RECEIVE, to)
     return Step(Act.CLOSE if pair.held else Act.HOLD, to.other)
 
@@ -322,7 +329,7 @@ def _confirm(pair: Pair) -> Step | None:
     source, target = pair.source, pair.target
     if (source.role, target.role, target.note) == (Role.CLOSED, Role.PRIMARY, None):
         return None
-    if not (pair.is_one_move and pair.writer is Side.TARGET and target.role is Role.PRIMARY):
+    if not (pair.is_same_migration and pair.writer is Side.TARGET and target.role is Role.PRIMARY):
         raise MigrateError(
             "migrate.not_moved",
             "there is no completed migration to confirm",
@@ -337,11 +344,11 @@ def _confirm(pair: Pair) -> Step | None:
 
 
 def _confirmed(pair: Pair) -> MigrateError:
-    to = "another server" if pair.source.note is None else pair.source.note.target
+    destination = "another server" if pair.source.note is None else pair.source.note.target
     return MigrateError(
         "migrate.unclear",
         "the old server is read-only, and there is no migration to resume",
-        why=f"its data was migrated to {to}, and that migration was confirmed",
+        why=f"its data was migrated to {destination}, and that migration was confirmed",
         do="to migrate again, start from the server that has the jobs now:\n"
         f"  {sturdis()} migrate --from NEW --to EMPTY",
     )
@@ -382,14 +389,14 @@ def _replica_of_others(side: Side) -> MigrateError:
     )
 
 
-def _copied_in_part(note: Note) -> MigrateError:
+def _copied_in_part(marker: Note) -> MigrateError:
     return MigrateError(
         "migrate.not_empty",
         "the new server contains some of the keys from an interrupted copy",
         why="the old server cannot be made read-only, so some of these keys may have changed or "
         "been deleted there since",
         do="cancel this attempt:\n"
-        f"  {note.command('--abort')}\n"
+        f"  {marker.format_command('--abort')}\n"
         f"Then run {EMPTYING} {AT_NEW}\n"
         "When it is empty, start the migration again",
     )
@@ -398,14 +405,14 @@ def _copied_in_part(note: Note) -> MigrateError:
 def _not_empty(pair: Pair, side: Side) -> MigrateError:
     if side is Side.SOURCE:
         return _not_replaced(pair)
-    old_note = pair.target.note
-    if old_note is not None and pair.source.is_empty:
+    old_marker = pair.target.note
+    if old_marker is not None and pair.source.is_empty:
         return _forgotten()
     return MigrateError(
         "migrate.not_empty",
         "the new server is not empty",
-        why="migrating would delete its data" if old_note is None
-        else f"it contains data left by a migration from {old_note.source} to {old_note.target}",
+        why="migrating would delete its data" if old_marker is None
+        else f"it contains data left by a migration from {old_marker.source} to {old_marker.target}",
         do="pass an empty server to --to.\n"
         f"Or, if you do not need any of its data, empty it by running {EMPTYING} {AT_NEW}",
     )  # fmt: skip
@@ -413,23 +420,25 @@ def _not_empty(pair: Pair, side: Side) -> MigrateError:
 
 def _not_replaced(pair: Pair) -> MigrateError:
     """Return the error for a rollback that would have to delete the old server's data."""
-    note = pair.target.note
-    confirm = note.command("--confirm") if note else PLAIN.sturdis("migrate", "--confirm")
-    move = PLAIN.sturdis(
-        "migrate", "--from", "NEW" if note is None else note.target, "--to", "EMPTY"
+    marker = pair.target.note
+    confirm_command = (
+        marker.format_command("--confirm") if marker else PLAIN.sturdis("migrate", "--confirm")
     )
-    if note is not None and pair.source.can_replace:
+    migrate_command = PLAIN.sturdis(
+        "migrate", "--from", "NEW" if marker is None else marker.target, "--to", "EMPTY"
+    )
+    if marker is not None and pair.source.can_replace:
         return MigrateError(
             "migrate.not_empty",
             "cannot roll back, because the old server is not empty",
             why="it cannot replicate from the new server, so the keys must be copied. It only "
             "contains the data from before the switch",
             do="delete that outdated data and copy all keys back, once clients are stopped:\n"
-            f"  {note.command('--abort')} --copy\n"
+            f"  {marker.format_command('--abort')} --copy\n"
             "Or, to delete nothing, confirm this migration:\n"
-            f"  {confirm}\n"
+            f"  {confirm_command}\n"
             "Then migrate to an empty server:\n"
-            f"  {move}",
+            f"  {migrate_command}",
         )
     return MigrateError(
         "migrate.not_empty",
@@ -437,9 +446,9 @@ def _not_replaced(pair: Pair) -> MigrateError:
         why="either it may have been written to since the switch, or it does not have enough "
         "memory to load the new data next to its current data",
         do="to delete nothing, confirm this migration:\n"
-        f"  {confirm}\n"
+        f"  {confirm_command}\n"
         "Then migrate to an empty server that runs the old version:\n"
-        f"  {move}\n"
+        f"  {migrate_command}\n"
         f"Or, if you do not need any data on the old server, empty it by running {EMPTYING} "
         f"{AT_OLD}\n"
         "When it is empty, run the same command again",

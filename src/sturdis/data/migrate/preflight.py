@@ -85,11 +85,11 @@ class Survey(Struct, frozen=True):
     def transfer(self) -> Transfer:
         """The transfer from source to target, for the compatibility checks."""
         return Transfer(
-            self.source, self.target, self.copies, self.inventory, self.databases, self.libraries
+            self.source, self.target, self.uses_copy, self.inventory, self.databases, self.libraries
         )
 
     @property
-    def copies(self) -> bool:
+    def uses_copy(self) -> bool:
         """Whether keys are copied, either on request or because the RDBs are incompatible."""
         return self.asked_to_copy or not observed.can_load(self.target, self.source)
 
@@ -99,7 +99,7 @@ class Survey(Struct, frozen=True):
         return sum(sum(snapshot.counts.values()) for snapshot in self.queues)
 
     @property
-    def used(self) -> int:
+    def used_bytes(self) -> int:
         """Bytes of memory that the source uses."""
         return replies.number(self.source.info, "used_memory")
 
@@ -118,10 +118,10 @@ def clients(listed_clients: str, own_name: str) -> tuple[Client, ...]:
     }
     for fields in connections:
         # Dragonfly omits the last command. Its operator and metrics use another port or HTTP.
-        is_elsewhere = "cmd" not in fields and data_ports and _port(fields) not in data_ports
+        uses_other_port = "cmd" not in fields and data_ports and _port(fields) not in data_ports
         if (
             fields.get("name") != own_name
-            and not (is_elsewhere or "http" in fields)
+            and not (uses_other_port or "http" in fields)
             and not fields.get("name", "").startswith(SENTINEL)
             and not _only_watches(fields)
             and not set(fields.get("flags", "")).intersection(WITHOUT_DATA)
@@ -137,9 +137,9 @@ def _port(fields: Mapping[str, str]) -> str:
 def _only_watches(fields: Mapping[str, str]) -> bool:
     command = fields.get("cmd", "").partition("|")[0].lower()
     age, idle = (replies.number(fields, name) for name in ("age", "idle"))
-    has_only_begun = command in BEGINNING and idle > 0 and age - idle <= 1
+    is_idle_since_handshake = command in BEGINNING and idle > 0 and age - idle <= 1
     is_ours = fields.get("name") == replies.CLIENT_NAME
-    return command in WATCHING and (is_ours or not has_only_begun)
+    return command in WATCHING and (is_ours or not is_idle_since_handshake)
 
 
 def is_watched(listed_clients: str) -> bool:
@@ -153,68 +153,68 @@ def refuse_unsuited(survey: Survey) -> None:
     Raises:
         MigrateError: `migrate.not_suited`, with all reasons.
     """
-    if objections := tuple(_objections(survey)):
+    if problems := tuple(_objections(survey)):
         raise MigrateError(
             "migrate.not_suited",
             "cannot migrate between these servers, so nothing was changed",
-            why="\n".join(why for why, _do in objections),
-            do=compatibility.combined_advice(do for _why, do in objections),
+            why="\n".join(why for why, _advice in problems),
+            do=compatibility.combined_advice(advice for _why, advice in problems),
         )
 
 
-def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
+def _objections(facts: Survey) -> Iterator[tuple[str, str]]:
     """Yield each reason to refuse the migration, with a remedy."""
-    source, target = survey.source, survey.target
+    source, target = facts.source, facts.target
     if source.is_cluster_node or target.is_cluster_node:
         yield (
             "a server in cluster mode cannot replicate from another server",
             "use servers that are not in cluster mode",
         )
     is_local = [server.place[0] in LOOPBACK for server in (source, target)]
-    if is_local[0] != is_local[1] and not survey.copies:
+    if is_local[0] != is_local[1] and not facts.uses_copy:
         yield (
             "one address is a loopback address, so the other server would connect to itself",
             "use addresses at which the two servers can reach each other",
         )
-    for name in survey.watched:
-        if survey.asked_to_copy if name == "source" else target.is_watched:
+    for name in facts.watched:
+        if facts.asked_to_copy if name == "source" else target.is_watched:
             continue  # its role is unchanged, or failover will be suspended
-        by_sentinel = "pass one of its Sentinels to --to, so that failovers can be suspended"
-        by_copy = "add --copy, which does not change the old server's role"
+        sentinel_advice = "pass one of its Sentinels to --to, so that failovers can be suspended"
+        copy_advice = "add --copy, which does not change the old server's role"
         yield (
             (
                 f"Sentinel monitors the {'old' if name == 'source' else 'new'} server, and would "
                 "promote a replica when its role changes"
             ),
-            by_copy if name == "source" else by_sentinel,
+            copy_advice if name == "source" else sentinel_advice,
         )
     if source.release.version < OLDEST_SOURCE:
         yield (
             f"{source.release} is too old to migrate from",
             "upgrade the old server in place to Redis 6.2 first",
         )
-    if target.release.too_old:
+    if target.release.is_too_old:
         yield (
             f"{target.release} is too old to migrate to",
             "use a new server that runs Redis 7.0 or later",
         )
-    if survey.replicas[1] and not survey.replicas[0]:
+    if facts.replicas[1] and not facts.replicas[0]:
         yield (
             "all replicas of the new server are down",
             f"start the replicas. To find out why they are down:\n  {sturdis()} doctor",
         )
-    if not survey.copies and (shortfall := backlog.shortfall(source.info)):
+    if not facts.uses_copy and (shortfall := backlog.shortfall(source.info)):
         yield (
             f"the old server does not have enough free memory for replication: {shortfall.why}",
             f"add --copy, or on the old server, {shortfall.fix}",
         )
-    yield from _lesser_target(survey)
-    yield from compatibility.objections(survey.transfer)
+    yield from _lesser_target(facts)
+    yield from compatibility.objections(facts.transfer)
 
 
-def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
+def _lesser_target(facts: Survey) -> Iterator[tuple[str, str]]:
     """Yield a problem if the target evicts keys, is less durable, or is too small."""
-    source, target, provider = survey.source.info, survey.target.info, survey.provider
+    source, target, provider = facts.source.info, facts.target.info, facts.provider
     policy, limit = target.get("maxmemory_policy", ""), replies.number(target, "maxmemory")
     if policy not in {"noeviction", ""}:
         yield (
@@ -238,23 +238,23 @@ def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
             if provider
             else "set `appendonly yes` in the new server's configuration",
         )
-    yield from _saves_less(survey)
-    room = limit or replies.number(target, "total_system_memory")
-    if room and survey.used * ROOM > room:
+    yield from _saves_less(facts)
+    capacity = limit or replies.number(target, "total_system_memory")
+    if capacity and facts.used_bytes * ROOM > capacity:
         yield (
             (
-                f"the old server uses {human_bytes(survey.used)} of memory, and the new server has "
-                f"only {human_bytes(room)}"
+                f"the old server uses {human_bytes(facts.used_bytes)} of memory, and the new server has "
+                f"only {human_bytes(capacity)}"
             ),
             "give the new server more memory",
         )
 
 
-def _saves_less(survey: Survey) -> Iterator[tuple[str, str]]:
+def _saves_less(facts: Survey) -> Iterator[tuple[str, str]]:
     """Yield a problem if the target's persistence settings are weaker than the source's."""
-    before, after = survey.saving
-    has_file = [server.info.get("aof_enabled") == "1" for server in (survey.source, survey.target)]
-    if before.get("save") and after.get("save") == "" and not any(has_file):
+    source_settings, target_settings = facts.saving
+    has_aof = [server.info.get("aof_enabled") == "1" for server in (facts.source, facts.target)]
+    if source_settings.get("save") and target_settings.get("save") == "" and not any(has_aof):
         yield (
             (
                 "the old server saves snapshots, but the new server has no persistence, so a "
@@ -262,17 +262,17 @@ def _saves_less(survey: Survey) -> Iterator[tuple[str, str]]:
             ),
             "set `appendonly yes` in the new server's configuration",
         )
-    policies = [settings.get("appendfsync", "") for settings in (before, after)]
-    if all(has_file) and {*policies} <= {*APPEND_FSYNC}:
+    policies = [settings.get("appendfsync", "") for settings in (source_settings, target_settings)]
+    if all(has_aof) and {*policies} <= {*APPEND_FSYNC}:
         source_safety, target_safety = map(APPEND_FSYNC.index, policies)
         if target_safety < source_safety:
-            wanted = policies[0]
+            source_policy = policies[0]
             yield (
                 (
-                    f"the old server uses appendfsync {wanted}, so a power failure would lose more "
+                    f"the old server uses appendfsync {source_policy}, so a power failure would lose more "
                     "data on the new server"
                 ),
-                f"set `appendfsync {wanted}` in the new server's configuration",
+                f"set `appendfsync {source_policy}` in the new server's configuration",
             )
 
 
@@ -297,18 +297,20 @@ def warnings(survey: Survey) -> Iterator[str]:
         )
     yield from compatibility.warnings(survey.transfer)
     yield from _target_warnings(survey)
-    has_functions = not (survey.source.release.too_old or servers.is_dragonfly(survey.source.info))
-    if survey.copies and has_functions and isinstance(survey.libraries, Unseen):
+    has_functions = not (
+        survey.source.release.is_too_old or servers.is_dragonfly(survey.source.info)
+    )
+    if survey.uses_copy and has_functions and isinstance(survey.libraries, Unseen):
         yield (
             f"cannot check whether the old server has functions ({survey.libraries.reason}). If "
             "it does, they will not be copied"
         )
-    affected: dict[str, list[str]] = {}
+    queues_by_bug: dict[str, list[str]] = {}
     for snapshot in survey.queues:
-        for defect in releases.defects(snapshot.release, by_sentinels=False):
-            text = f"with BullMQ {snapshot.release}, {defect.what} ({defect.reference})"
-            affected.setdefault(text, []).append(str(snapshot.queue))
-    for text, queues in affected.items():
+        for bug in releases.defects(snapshot.release, by_sentinels=False):
+            text = f"with BullMQ {snapshot.release}, {bug.what} ({bug.reference})"
+            queues_by_bug.setdefault(text, []).append(str(snapshot.queue))
+    for text, queues in queues_by_bug.items():
         yield f"{text}. Restart the workers for {listed(queues, 3)} after the migration"
     if not survey.source.info.get("config_file"):
         event = (
@@ -319,32 +321,32 @@ def warnings(survey: Survey) -> Iterator[str]:
         yield f"the old server has no configuration file, so it will accept writes again if {event}"
 
 
-def _target_warnings(survey: Survey) -> Iterator[str]:
-    source, target = survey.source, survey.target
+def _target_warnings(facts: Survey) -> Iterator[str]:
+    source, target = facts.source, facts.target
     if servers.is_dragonfly(target.info):
         yield (
             "Dragonfly has no append-only file, so a crash loses all jobs added since its last "
             "snapshot"
         )
-        if not survey.copies:
+        if not facts.uses_copy:
             yield (
                 "if a Kubernetes operator manages Dragonfly, add --copy, because the operator "
                 "would stop the replication"
             )
-    provider, has_aof = survey.provider, source.info.get("aof_enabled") == "1"
+    provider, has_aof = facts.provider, source.info.get("aof_enabled") == "1"
     if has_aof and provider and provider.persistence == "replicas":
         yield (
             f"{provider.name} has no append-only file, so jobs survive a node failure only if "
             f"there is a replica. If you have none, {provider.durability}"
         )
-    up, known = survey.replicas
-    if up < known:
+    online, total = facts.replicas
+    if online < total:
         yield (
-            f"{known - up} of the new server's {known} replicas "
-            f"{'is' if known - up == 1 else 'are'} down. The migration only waits for replicas "
+            f"{total - online} of the new server's {total} replicas "
+            f"{'is' if total - online == 1 else 'are'} down. The migration only waits for replicas "
             "that are up"
         )
-    if survey.copies or target.is_watched or servers.is_dragonfly(target.info):
+    if facts.uses_copy or target.is_watched or servers.is_dragonfly(target.info):
         yield "to roll back, you will have to stop your clients while all keys are copied"
     elif source.release.version[:2] < target.release.version[:2]:
         yield (
@@ -365,11 +367,11 @@ def connected(address: str, found: Sequence[Client]) -> MigrateError:
             f"connections remain, move the jobs with `{sturdis()} queues export` and "
             f"`{sturdis()} queues restore`",
         )
-    shown = listed([client.address for client in found], 5)
+    addresses = listed([client.address for client in found], 5)
     return MigrateError(
         "migrate.clients",
         f"{counted(len(found), 'client is', 'clients are')} still connected to {address}",
-        why=f"the connections come from {shown}. No client was disconnected, and replication "
+        why=f"the connections come from {addresses}. No client was disconnected, and replication "
         "continues",
         do="find the remaining clients:\n"
         f"  {PLAIN.sturdis('cli', '--target', address, 'client', 'list')}\n"

@@ -20,13 +20,17 @@ def await_replicas(server: MovingServer, replicas: int, tell: Callable[[str], No
     Raises:
         MigrateError: `migrate.not_synced`.
     """
-    offset, since, pause = server.look().written, time.monotonic(), threading.Event()
-    while (ready := (observation := server.look()).count_replicas_at(offset)) < replicas:
-        stage = f"waiting for the replicas of {server}: {ready} of {replicas} in sync"
+    offset, last_progress_at, pause = (
+        server.inspect().replication_offset,
+        time.monotonic(),
+        threading.Event(),
+    )
+    while (synced_count := (observation := server.inspect()).count_replicas_at(offset)) < replicas:
+        stage = f"waiting for the replicas of {server}: {synced_count} of {replicas} in sync"
         tell(stage)
         if any(replica.get("state") != "online" for replica in observation.replicas):
-            since = time.monotonic()  # the server's own repl-timeout limits a transfer
-        if time.monotonic() - since > SILENT_SECONDS:
+            last_progress_at = time.monotonic()  # the server's own repl-timeout limits a transfer
+        if time.monotonic() - last_progress_at > SILENT_SECONDS:
             raise MigrateError(
                 "migrate.not_synced",
                 f"the migration is not complete: timed out {stage}",
@@ -43,10 +47,10 @@ def resume_failovers(new: MovingServer, old: MovingServer, tell: Callable[[str],
         MigrateError: A sentinel cannot be configured.
     """
     group = new.sentinels
-    if group is None or not new.look().is_master or not group.is_suspended():
+    if group is None or not new.inspect().is_master or not group.is_suspended():
         return
-    new.restore_access(old)
-    new.remember_role()
+    new.restore_replication_auth(old)
+    new.persist_role()
     deadline, pause = time.monotonic() + SILENT_SECONDS, threading.Event()
     while group.would_fail_over() and time.monotonic() < deadline:
         tell("waiting for the Sentinels to see the new master")

@@ -122,15 +122,19 @@ def migrate(
         ClusterError: A server was not found in Kubernetes, or a change was rejected.
         MigrateError: The migration was rejected or stopped, leaving clients where they were.
     """
-    reached = (
+    connection = (
         _in_cluster(source, target, spec, forwards=forwards)
         if isinstance(target, ClusterRequest)
         else _both(source, target)
     )
-    with signals.unwinding(), reached as place, _alone(place):
-        leaving = clients_of or place.clients or LeavingClients(seconds, tell)
-        live = Handover(place.old, place.new, leaving, tell, grace=grace, copies=copies)
-        return _carry_out(_planned(goal, place, live, tell, copies=copies), live, agree, place)
+    with signals.unwinding(), connection as environment, _alone(environment):
+        client_switch = clients_of or environment.clients or LeavingClients(seconds, tell)
+        handover = Handover(
+            environment.old, environment.new, client_switch, tell, grace=grace, copies=copies
+        )
+        return _carry_out(
+            _planned(goal, environment, handover, tell, copies=copies), handover, agree, environment
+        )
 
 
 def forward(
@@ -159,19 +163,19 @@ def forward(
     """
     with (
         signals.unwinding(),
-        _both(source, target) as place,
-        _alone(place),
-        ForwardedClients(place.old) as clients,
+        _both(source, target) as environment,
+        _alone(environment),
+        ForwardedClients(environment.old) as clients,
     ):
-        old, new = place.old, place.new
+        old, new = environment.old, environment.new
         refuse_unlike(old, new)
         refuse_copying(old, new)
-        live = Handover(old, new, clients, tell, grace=grace)
-        planned = replace(_planned(Goal.MOVE, place, live, tell), is_done=False)
-        moved = _carry_out(planned, live, agree, place)
-        done(replace(moved, spare_port=old.port if moved.done else 0))
-        while moved.done:
-            connections = clients.connections
+        handover = Handover(old, new, clients, tell, grace=grace)
+        migration_plan = replace(_planned(Goal.MOVE, environment, handover, tell), is_done=False)
+        result = _carry_out(migration_plan, handover, agree, environment)
+        done(replace(result, spare_port=old.port if result.done else 0))
+        while result.done:
+            connections = clients.connection_count
             tell(
                 f"forwarding {counted(connections, 'connection')} from {old} to {new}"
                 if connections
@@ -181,47 +185,52 @@ def forward(
 
 
 def _carry_out(
-    planned: MovePlan, live: Handover, agree: Callable[[MovePlan], bool], place: Place
+    migration_plan: MovePlan,
+    handover: Handover,
+    confirm: Callable[[MovePlan], bool],
+    environment: Place,
 ) -> Moved:
-    if not planned.is_done:
-        place.refuse_unallowed(planned.goal)
-    if planned.is_done or not agree(planned):
-        return Moved(planned, done=False)
-    if planned.begins:  # The trial job writes, so it runs only after the plan is confirmed.
-        trial_job.require_completed(place.new.link, place.job_address, planned.survey)
-    place.begin(planned.goal)
-    live.replicas = planned.survey.replicas[0]
-    strays = hand_over(planned.goal, live)
-    live.finish(planned.goal)
+    if not migration_plan.is_done:
+        environment.refuse_unallowed(migration_plan.goal)
+    if migration_plan.is_done or not confirm(migration_plan):
+        return Moved(migration_plan, done=False)
+    if migration_plan.begins:  # The trial job writes, so it runs only after the plan is confirmed.
+        trial_job.require_completed(
+            environment.new.link, environment.job_address, migration_plan.survey
+        )
+    environment.begin(migration_plan.goal)
+    handover.replicas = migration_plan.survey.replicas[0]
+    stray_count = hand_over(migration_plan.goal, handover)
+    handover.finish(migration_plan.goal)
     # Otherwise keep the old server's Service, through which its stray jobs are reached.
-    if planned.goal is Goal.ABORT or not strays:
-        place.end(planned.goal)
-    forgetful = tuple(map(str, live.forgetful))
+    if migration_plan.goal is Goal.ABORT or not stray_count:
+        environment.end(migration_plan.goal)
+    unpersisted_servers = tuple(map(str, handover.forgetful))
     return Moved(
-        planned,
+        migration_plan,
         done=True,
-        paused=live.paused,
-        strays=strays,
-        forgetful=forgetful,
-        still_open=live.still_open,
-        astray=live.astray,
+        paused=handover.paused,
+        strays=stray_count,
+        forgetful=unpersisted_servers,
+        still_open=handover.still_open,
+        astray=handover.astray,
     )
 
 
 def hand_over(goal: Goal, live: Handover) -> int:
     """Run all steps; return the number of stray jobs that exist only on the former master."""
-    strays = 0
-    with ExitStack() as uninterrupted:
+    stray_count = 0
+    with ExitStack() as stack:
         try:
-            while step := plan.next_step(goal, pair := live.look()):
-                strays = pair.strays
-                if step.act is Act.CLOSE and pair.of(step.on.other).role is Role.FOLLOWER:
+            while step := plan.next_step(goal, pair := live.inspect()):
+                stray_count = pair.stray_job_count
+                if step.act is Act.CLOSE and pair.get_server(step.on.other).role is Role.FOLLOWER:
                     # No server accepts writes until the promotion, so Ctrl-C must wait for it.
-                    uninterrupted.enter_context(signals.deferred())
+                    stack.enter_context(signals.deferred())
                 live.do(step)
         finally:
-            live.end()
-    return strays
+            live.clean_up()
+    return stray_count
 
 
 def _in_cluster(
@@ -242,16 +251,16 @@ def _both(source: TargetRequest | str, target: TargetRequest | str) -> Iterator[
         MigrateError: `migrate.not_suited`: they are the same.
     """
     old_target, new_target = _located(source), _located(target)
-    reached = enter(new_target)
-    with MovingServer(reached.address) as new, _old(old_target, new) as old:
-        place = Place(old, new)
-        place.origins = old_target.origin, new_target.origin
-        if reached.sentinels is not None:
-            new.sentinels = _sentinels(new_target, reached.sentinels)
-            place.to = ("--to", next(iter(new.sentinels.addresses)))
+    server = enter(new_target)
+    with MovingServer(server.address) as new, _old(old_target, new) as old:
+        environment = Place(old, new)
+        environment.origins = old_target.origin, new_target.origin
+        if server.sentinels is not None:
+            new.sentinels = _sentinels(new_target, server.sentinels)
+            environment.to = ("--to", next(iter(new.sentinels.addresses)))
             if new_target.master_name:
-                place.to += ("--master-name", new_target.master_name)
-        yield place
+                environment.to += ("--master-name", new_target.master_name)
+        yield environment
 
 
 def _sentinels(target: ResolvedTarget, group: Sentinels) -> SentinelGroup:
@@ -264,15 +273,15 @@ def _sentinels(target: ResolvedTarget, group: Sentinels) -> SentinelGroup:
 
 
 @contextmanager
-def _alone(place: Place) -> Iterator[None]:
+def _alone(environment: Place) -> Iterator[None]:
     """Reject concurrent migrations, and translate errors from denied commands.
 
     Raises:
         MigrateError: `migrate.running`.
         TargetError: `target.not_allowed`.
     """
-    for server in (place.old, place.new):
-        server.refuse_second_run()
+    for server in (environment.old, environment.new):
+        server.reject_concurrent_run()
     try:
         yield
     except RefusedError as error:
@@ -287,14 +296,14 @@ def _alone(place: Place) -> Iterator[None]:
 
 def _old(target: ResolvedTarget, new: MovingServer) -> MovingServer:
     """Connect to the old server, using its temporary port if its address is forwarded."""
-    observation = new.look()
+    observation = new.inspect()
     try:
         old = MovingServer(enter(target).address)
     except TargetError:
         if observation.note is None or not observation.note.spare_port:
             raise
     else:
-        if old.look().run_id != observation.run_id:
+        if old.inspect().run_id != observation.run_id:
             return old
         old.link.close()
         if observation.note is None or not observation.note.spare_port:
@@ -316,72 +325,81 @@ def _located(request: TargetRequest | str) -> ResolvedTarget:
 
 
 def _planned(
-    goal: Goal, place: Place, live: Handover, tell: Callable[[str], None], *, copies: bool = False
+    goal: Goal,
+    environment: Place,
+    handover: Handover,
+    on_progress: Callable[[str], None],
+    *,
+    copies: bool = False,
 ) -> MovePlan:
     """Inspect both servers, run the preflight checks, and return the migration plan.
 
     Raises:
         MigrateError: The migration would fail or lose jobs.
     """
-    old, new = place.old, place.new
-    _take_inventory(goal, place, live.look(), tell)
-    pair = live.look()
-    note = pair.source.note
+    old, new = environment.old, environment.new
+    _take_inventory(goal, environment, handover.inspect(), on_progress)
+    pair = handover.inspect()
+    marker = pair.source.note
     # A failover can change the target's address during a migration.
-    if note is not None and not (new.sentinels and pair.is_one_move and note.target != str(old)):
-        _refuse_another_move(note, str(old), str(new))
-    survey = _survey(old, new, asked_to_copy=copies)
-    begins = goal is Goal.MOVE and note is None and pair.target.role is Role.PRIMARY
+    if marker is not None and not (
+        new.sentinels and pair.is_same_migration and marker.target != str(old)
+    ):
+        _refuse_another_move(marker, str(old), str(new))
+    facts = _survey(old, new, asked_to_copy=copies)
+    is_new = goal is Goal.MOVE and marker is None and pair.target.role is Role.PRIMARY
     warnings = way_back.check(old, new, pair) if goal is Goal.ABORT else ()
-    if begins:
-        survey = structs.replace(survey, inventory=old.take_inventory())
-        preflight.refuse_unsuited(survey)
-        warnings = tuple(preflight.warnings(survey))
-    is_done = plan.is_reached(goal, pair) and _is_group_settled(goal, new, survey)
-    if begins:
+    if is_new:
+        facts = structs.replace(facts, inventory=old.take_inventory())
+        preflight.refuse_unsuited(facts)
+        warnings = tuple(preflight.warnings(facts))
+    is_done = plan.is_reached(goal, pair) and _is_group_settled(goal, new, facts)
+    if is_new:
         for server in (old, new):
-            server.require_rights(replicates=not copies)
-        if survey.copies or survey.source.release.product != survey.target.release.product:
+            server.require_permissions(replicates=not copies)
+        if facts.uses_copy or facts.source.release.product != facts.target.release.product:
             functions.refuse_unloadable(old.link, new.link)
     return MovePlan(
         goal,
         str(old),
         str(new),
         pair,
-        survey,
-        (*warnings, *place.warnings),
-        is_done and place.is_settled(goal),
-        place.commands,
-        tuple(place.changes(goal)),
-        forwards=place.clients is not None,
-        pod=place.pod,
-        origins=place.origins,
+        facts,
+        (*warnings, *environment.warnings),
+        is_done and environment.is_settled(goal),
+        environment.commands,
+        tuple(environment.changes(goal)),
+        forwards=environment.clients is not None,
+        pod=environment.pod,
+        origins=environment.origins,
         master_name=new.sentinels.master_name if new.sentinels else "",
-        to=place.to,
-        begins=begins,
+        to=environment.to,
+        begins=is_new,
     )
 
 
-def _take_inventory(goal: Goal, place: Place, pair: Pair, tell: Callable[[str], None]) -> None:
+def _take_inventory(
+    goal: Goal, environment: Place, pair: Pair, on_progress: Callable[[str], None]
+) -> None:
     """Scan the sending server's keys, to choose between replication and copying."""
     if goal is Goal.MOVE and pair.writer is Side.SOURCE and pair.target.role is Role.PRIMARY:
-        place.old.take_inventory(tell)
+        environment.old.take_inventory(on_progress)
     if goal is Goal.ABORT and pair.writer is Side.TARGET:
-        place.new.take_inventory(tell)
+        environment.new.take_inventory(on_progress)
 
 
-def _is_group_settled(goal: Goal, new: MovingServer, survey: Survey) -> bool:
+def _is_group_settled(goal: Goal, new: MovingServer, facts: Survey) -> bool:
     """Return whether Sentinel failover is enabled again and the new server's replicas follow it.
 
     True without sentinels. After an abort the replicas are not checked.
     """
     if new.sentinels is None:
         return True
-    follow = survey.target.count_replicas_at(1) >= survey.replicas[0]
-    return (follow or goal is Goal.ABORT) and not new.sentinels.is_suspended()
+    has_synced_replicas = facts.target.count_replicas_at(1) >= facts.replicas[0]
+    return (has_synced_replicas or goal is Goal.ABORT) and not new.sentinels.is_suspended()
 
 
-def _refuse_another_move(note: Note, old: str, new: str) -> None:
+def _refuse_another_move(marker: Note, old: str, new: str) -> None:
     """Refuse if the source's migration marker shows that it is part of another migration.
 
     The source may be moving to a different target, or be the target of an unconfirmed migration.
@@ -389,38 +407,38 @@ def _refuse_another_move(note: Note, old: str, new: str) -> None:
     Raises:
         MigrateError: `migrate.running`.
     """
-    if note.target == old:
-        do = f"confirm that migration:\n  {note.command('--confirm')}\nThen run this command again"
-        if note.source == new:
-            do = f"to go back, roll back that migration:\n  {note.command('--abort')}"
+    if marker.target == old:
+        advice = f"confirm that migration:\n  {marker.format_command('--confirm')}\nThen run this command again"
+        if marker.source == new:
+            advice = f"to go back, roll back that migration:\n  {marker.format_command('--abort')}"
         raise MigrateError(
             "migrate.running",
-            f"{old} is the new server in an unconfirmed migration from {note.source}",
+            f"{old} is the new server in an unconfirmed migration from {marker.source}",
             why="that migration can still be rolled back until you confirm it",
-            do=do,
+            do=advice,
         )
-    if note.target != new:
+    if marker.target != new:
         raise MigrateError(
             "migrate.running",
-            f"{old} is already being migrated to {note.target}, not to {new}",
+            f"{old} is already being migrated to {marker.target}, not to {new}",
             why="a server can only be part of one migration at a time",
-            do=f"roll back that migration first:\n  {note.command('--abort')}",
+            do=f"roll back that migration first:\n  {marker.format_command('--abort')}",
         )
 
 
 def _survey(old: MovingServer, new: MovingServer, *, asked_to_copy: bool) -> Survey:
-    source, target, known = old.look(), new.look(), new.users()
-    listed = {"source": old.list_clients(), "target": new.list_clients()}
+    source, target, target_users = old.inspect(), new.inspect(), new.list_users()
+    client_lists = {"source": old.list_clients(), "target": new.list_clients()}
     return Survey(
         source,
         target,
         contents.find_queues(old.link),
-        preflight.clients(listed["source"], CLIENT_NAME),
+        preflight.clients(client_lists["source"], CLIENT_NAME),
         inventory.count_databases(new.link, source.highest_database + 1),
         asked_to_copy,
-        tuple(name for name, text in listed.items() if preflight.is_watched(text)),
-        (old.settings("save", "appendfsync"), new.settings("save", "appendfsync")),
-        tuple(sorted(old.users() - known)) if known else (),
+        tuple(name for name, text in client_lists.items() if preflight.is_watched(text)),
+        (old.get_settings("save", "appendfsync"), new.get_settings("save", "appendfsync")),
+        tuple(sorted(old.list_users() - target_users)) if target_users else (),
         functions.libraries(old.link),
         replicas=new.sentinels.count_replicas() if new.sentinels else (0, 0),
         provider=providers.of(new.link.address, target.info),

@@ -38,42 +38,42 @@ class SentinelGroup:
     addresses: Mapping[str, Address]
     """Maps each Sentinel's display name to its address, including credentials."""
 
-    def require_control(self) -> None:
+    def require_configurable(self) -> None:
         """Check that every Sentinel is reachable and configurable, without changing anything."""
         for name in self.addresses:
-            self._set(name, self._down_after(name))
+            self._set_down_after(name, self._get_down_after(name))
 
     def suspend(self) -> None:
         """Keep the sentinels from promoting a replica."""
         for name in self.addresses:
-            if (down_after := self._down_after(name)) < SUSPENDED_MS:
-                self._set(name, down_after + SUSPENDED_MS)
+            if (down_after := self._get_down_after(name)) < SUSPENDED_MS:
+                self._set_down_after(name, down_after + SUSPENDED_MS)
 
     def resume(self) -> None:
         """Re-enable failover on every sentinel, even if some of them cannot be configured."""
         failures = []
         for name in self.addresses:
             try:
-                if (down_after := self._down_after(name)) > SUSPENDED_MS:
-                    self._set(name, down_after - SUSPENDED_MS)
+                if (down_after := self._get_down_after(name)) > SUSPENDED_MS:
+                    self._set_down_after(name, down_after - SUSPENDED_MS)
             except MigrateError as error:
                 failures.append(error)
         if failures:
-            first = failures[0]
-            first.do = (
+            first_error = failures[0]
+            first_error.do = (
                 "run the same command again when this Sentinel responds. Until then, it may not "
                 "perform failovers"
             )
-            raise first
+            raise first_error
 
     def is_suspended(self) -> bool:
         """Return whether failover is suspended on any reachable sentinel."""
-        masters = (sentinels.fields(reply) for reply in self._answers("MASTER"))
+        masters = (sentinels.fields(reply) for reply in self._query_all("MASTER"))
         return any(replies.number(master, DOWN_AFTER) > SUSPENDED_MS for master in masters)
 
     def would_fail_over(self) -> bool:
         """Return whether a Sentinel has seen the master as a replica long enough to fail over."""
-        masters = (sentinels.fields(reply) for reply in self._answers("MASTER"))
+        masters = (sentinels.fields(reply) for reply in self._query_all("MASTER"))
         return any(
             master.get("role-reported") == "slave"
             and replies.number(master, "role-reported-time") > HARMLESS_MS
@@ -83,28 +83,32 @@ class SentinelGroup:
     def count_replicas(self) -> tuple[int, int]:
         """Return the online and total replica counts reported by Sentinel."""
         counts = [(0, 0)]
-        for reply in self._answers("REPLICAS"):
-            known = [sentinels.fields(entry) for entry in reply] if isinstance(reply, tuple) else []
-            counts.append((sum("s_down" not in replica["flags"] for replica in known), len(known)))
+        for reply in self._query_all("REPLICAS"):
+            replicas = (
+                [sentinels.fields(entry) for entry in reply] if isinstance(reply, tuple) else []
+            )
+            counts.append(
+                (sum("s_down" not in replica["flags"] for replica in replicas), len(replicas))
+            )
         return max(counts)
 
-    def _answers(self, subcommand: str) -> list[Reply]:
-        answers = []
+    def _query_all(self, subcommand: str) -> list[Reply]:
+        responses = []
         for name in self.addresses:
             with suppress(MigrateError):
-                answers.append(self._call(name, subcommand))
-        return answers
+                responses.append(self._call(name, subcommand))
+        return responses
 
-    def _down_after(self, name: str) -> int:
+    def _get_down_after(self, name: str) -> int:
         return replies.number(sentinels.fields(self._call(name, "MASTER")), DOWN_AFTER)
 
-    def _set(self, name: str, milliseconds: int) -> None:
+    def _set_down_after(self, name: str, milliseconds: int) -> None:
         self._call(name, "SET", DOWN_AFTER, milliseconds)
 
-    def _call(self, name: str, subcommand: str, *words: str | int) -> Reply:
+    def _call(self, name: str, subcommand: str, *args: str | int) -> Reply:
         try:
-            with Link(client.admitted(self.addresses[name])) as link:
-                reply = link.call("SENTINEL", subcommand, self.master_name, *words)
+            with Link(client.admitted(self.addresses[name])) as conn:
+                reply = conn.call("SENTINEL", subcommand, self.master_name, *args)
         except SturdisError as error:
             raise _uncontrolled(name, error.why) from error
         if isinstance(reply, ErrorReply):

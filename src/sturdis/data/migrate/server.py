@@ -88,9 +88,9 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         self.usual = address.with_db(0)
         self.port = port or address.port
         self._route = route
-        self._rest_seconds = 0.0 if route is None else REST_SECONDS
+        self._linger_seconds = 0.0 if route is None else REST_SECONDS
         self.link = Link(self.address)
-        self._access_before: Mapping[str, str] = {}
+        self._original_auth_settings: Mapping[str, str] = {}
         self._modules: Mapping[str, int] | None = None
         self._inventory: Inventory | None = None
         self._pause_milliseconds = 0
@@ -110,7 +110,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             return replace(self.usual, host=self._route.name, path=self._route.socket)
         return replace(self.usual, port=self.port)
 
-    def look(self) -> Observed:
+    def inspect(self) -> Observed:
         """Return a snapshot of the server's INFO, marker and modules.
 
         Raises:
@@ -118,19 +118,21 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         """
         fields = info(self.link)
         if isinstance(fields, Unseen):
-            raise self._refused("INFO", fields.reason)
-        note = self.link.call("GET", NOTE_KEY)
-        if isinstance(note, bytes):
-            formats.require_readable(f"the migration marker {NOTE_KEY} on {self}", note)
-        usual = self._place(fields)
-        place = usual if self.port == self.usual.port else (usual[0], self.port)
+            raise self._not_allowed_error("INFO", fields.reason)
+        marker = self.link.call("GET", NOTE_KEY)
+        if isinstance(marker, bytes):
+            formats.require_readable(f"the migration marker {NOTE_KEY} on {self}", marker)
+        usual_endpoint = self._get_endpoint(fields)
+        endpoint = (
+            usual_endpoint if self.port == self.usual.port else (usual_endpoint[0], self.port)
+        )
         if self._modules is None and fields.get("loading") != "1":
             self._modules = inventory.modules(self.link)
         observation = Observed(
-            place,
-            usual,
+            endpoint,
+            usual_endpoint,
             fields,
-            _read(note),
+            _read(marker),
             is_pod=self._route is not None,
             modules=self._modules or {},
             has_search_data=self._has_search_data(),
@@ -150,15 +152,15 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         )
 
     def take_inventory(self, tell: Callable[[str], None] = lambda _text: None) -> Inventory:
-        """Scan the keys for incompatible data. The result is cached, and `look` uses it."""
+        """Scan the keys for incompatible data. The result is cached, and `inspect` uses it."""
         if self._inventory is None:
-            self._inventory = inventory.take(self.link, self.look(), tell)
+            self._inventory = inventory.take(self.link, self.inspect(), tell)
         return self._inventory
 
     def _has_search_data(self) -> bool:
         return "search" in (self._modules or {}) and self.link.call("FT._LIST") != ()
 
-    def order(self, *words: str | int) -> Reply:
+    def execute(self, *words: str | int) -> Reply:
         """Send a command, and return its reply.
 
         Raises:
@@ -166,7 +168,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         """
         reply = self.link.call(*words)
         if isinstance(reply, ErrorReply):
-            raise self._refused(" ".join(map(str, words[:2])), reply.text)
+            raise self._not_allowed_error(" ".join(map(str, words[:2])), reply.text)
         return reply
 
     def list_clients(self) -> str:
@@ -174,15 +176,18 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         reply = self.link.call("CLIENT", "LIST")
         if not isinstance(reply, ErrorReply):
             return text(reply)
-        if not reply.withheld or (other_count := fallbacks.other_connections(self.link)) is None:
-            raise self._refused("CLIENT LIST", reply.text)
+        if (
+            not reply.is_command_unavailable
+            or (other_count := fallbacks.other_connections(self.link)) is None
+        ):
+            raise self._not_allowed_error("CLIENT LIST", reply.text)
         return f"addr={preflight.UNLISTED} cmd=unknown\n" * other_count
 
-    def users(self) -> frozenset[str]:
+    def list_users(self) -> frozenset[str]:
         """Return the names of all ACL users, or an empty set if access is denied."""
         return frozenset(texts(self.link.call("ACL", "USERS")))
 
-    def refuse_second_run(self) -> None:
+    def reject_concurrent_run(self) -> None:
         """Raise an error if another migration is connected to this server.
 
         If two migrations start simultaneously, at least one detects the other.
@@ -192,34 +197,36 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         """
         if fallbacks.lacks_command(self.link.call("CLIENT", "SETNAME", CLIENT_NAME)):
             return  # a concurrent run is then waited for like any other client
-        deadline, pause = time.monotonic() + self._rest_seconds, threading.Event()
-        while len(runs := self._runs()) > 1:
+        deadline, pause = time.monotonic() + self._linger_seconds, threading.Event()
+        while len(runs := self._list_migration_clients()) > 1:
             if time.monotonic() >= deadline:
-                where = next(word for word in runs[0].split() if word.startswith("addr="))
+                addr_field = next(word for word in runs[0].split() if word.startswith("addr="))
                 raise MigrateError(
                     "migrate.running",
                     f"another migration to or from {self} is running",
-                    why=f"it is connected from {where.removeprefix('addr=')}",
+                    why=f"it is connected from {addr_field.removeprefix('addr=')}",
                     do="wait for it to finish or stop it with Ctrl-C, then run the same command "
                     "again",
                 )
             pause.wait(POLL_SECONDS)
 
-    def _runs(self) -> list[str]:
+    def _list_migration_clients(self) -> list[str]:
         """Return the CLIENT LIST lines of all `sturdis migrate` processes, including this one."""
         return [
             line for line in self.list_clients().splitlines() if f" name={CLIENT_NAME} " in line
         ]
 
-    def require_rights(self, *, replicates: bool) -> None:
+    def require_permissions(self, *, replicates: bool) -> None:
         """Check permissions by running the migration's commands as no-ops, on a master.
 
         Raises:
             TargetError: `target.not_allowed`.
             MigrateError: `migrate.not_suited`.
         """
-        self.order("EVAL" if self.look().release.too_old else "EVAL_RO", "return 1", 1, NOTE_KEY)
-        if self.settings(SERVES).get(SERVES) == "no":
+        self.execute(
+            "EVAL" if self.inspect().release.is_too_old else "EVAL_RO", "return 1", 1, NOTE_KEY
+        )
+        if self.get_settings(SERVES).get(SERVES) == "no":
             raise MigrateError(
                 "migrate.not_suited",
                 f"{self} would reject reads once it is made read-only",
@@ -230,13 +237,13 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         if not replicates:
             return
         if self.sentinels is not None:
-            self.sentinels.require_control()
-        self.order("REPLICAOF", "NO", "ONE")
-        self.order("CLIENT", "PAUSE", 0, "WRITE")
-        for name, value in self.settings(*SETTINGS).items():
-            self.order("CONFIG", "SET", name, value)
+            self.sentinels.require_configurable()
+        self.execute("REPLICAOF", "NO", "ONE")
+        self.execute("CLIENT", "PAUSE", 0, "WRITE")
+        for name, value in self.get_settings(*SETTINGS).items():
+            self.execute("CONFIG", "SET", name, value)
 
-    def access(self) -> dict[str, str]:
+    def get_replication_auth(self) -> dict[str, str]:
         """Return the settings that a replica needs to connect to this server."""
         return {
             "masteruser": self.usual.username or "",
@@ -244,19 +251,21 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             "tls-replication": "no" if self.usual.tls is None else "yes",
         }
 
-    def restore_access(self, other: "MovingServer") -> None:
+    def restore_replication_auth(self, other: "MovingServer") -> None:
         """Reset the credentials for replicating from `other`, even if an earlier run set them."""
-        if self._access_before:
-            self.configure(self._access_before)
-            self._access_before = {}
+        if self._original_auth_settings:
+            self.configure(self._original_auth_settings)
+            self._original_auth_settings = {}
             return
-        access, own_access = other.access(), self.access()
-        del access["tls-replication"]
-        if self.settings(*access) == access:
+        auth_settings, local_auth = other.get_replication_auth(), self.get_replication_auth()
+        del auth_settings["tls-replication"]
+        if self.get_settings(*auth_settings) == auth_settings:
             # After a failover it replicates within its own group, using the same credentials.
-            self.configure({name: own_access[name] if self.sentinels else "" for name in access})
+            self.configure(
+                {name: local_auth[name] if self.sentinels else "" for name in auth_settings}
+            )
 
-    def follow(self, other: "MovingServer") -> None:
+    def replicate_from(self, other: "MovingServer") -> None:
         """Start replicating from the other server, unless that would lose data.
 
         Stale data is kept until the new data has loaded completely.
@@ -264,22 +273,26 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         Raises:
             MigrateError: `migrate.not_empty`.
         """
-        access, leader, observation = other.access(), other.look(), self.look()
+        auth_settings, leader, observation = (
+            other.get_replication_auth(),
+            other.inspect(),
+            self.inspect(),
+        )
         if observed.can_replace(observation, leader):
-            access |= KEEPS_OLD
-        self._access_before = self.settings(*access)
-        self.configure(access)
+            auth_settings |= KEEPS_OLD
+        self._original_auth_settings = self.get_settings(*auth_settings)
+        self.configure(auth_settings)
         if not servers.can_follow(observation.release, leader.release):
             self.configure({RELAXED: "relaxed"})
-        observation = self.look()
-        follows = observed.can_resume(observation, leader) or observed.can_replace(
+        observation = self.inspect()
+        can_follow = observed.can_resume(observation, leader) or observed.can_replace(
             observation, leader
         )
-        if not (observation.is_empty or follows):
-            raise self._got_data("replicating from another server")
+        if not (observation.is_empty or can_follow):
+            raise self._unexpected_data_error("replicating from another server")
         if self.sentinels is not None:
             self.sentinels.suspend()
-        self.order("REPLICAOF", *leader.place)
+        self.execute("REPLICAOF", *leader.place)
 
     def close(self) -> None:
         """Make the server read-only, keeping all its data.
@@ -287,40 +300,40 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         That is impossible on a managed server, on Dragonfly, and where sentinels would restore the
         role. There the marker only records that clients have left.
         """
-        observation = self.look()
-        note = observation.note
+        observation = self.inspect()
+        marker = observation.note
         stays_master = observation.is_watched or servers.is_dragonfly(observation.info)
-        if stays_master or (note is not None and preflight.is_watched(self.list_clients())):
+        if stays_master or (marker is not None and preflight.is_watched(self.list_clients())):
             self._stop_replicating(observation)
-            if (note := self.look().note) is not None:
-                self.write_note(msgspec.structs.replace(note, is_left=True))
+            if (marker := self.inspect().note) is not None:
+                self.write_marker(msgspec.structs.replace(marker, is_left=True))
             return
         reply = self.link.call("REPLICAOF", *NOWHERE)
         if isinstance(reply, ErrorReply):
-            if note is None or not reply.withheld:
-                raise self._refused("REPLICAOF", reply.text)
-            self.write_note(msgspec.structs.replace(note, is_left=True))
+            if marker is None or not reply.is_command_unavailable:
+                raise self._not_allowed_error("REPLICAOF", reply.text)
+            self.write_marker(msgspec.structs.replace(marker, is_left=True))
             return
-        if self.look().info.get("slave_read_only") != "1":
-            self.order("REPLICAOF", "NO", "ONE")
-            raise self._refused("to become read-only", "replica-read-only is set to no")
+        if self.inspect().info.get("slave_read_only") != "1":
+            self.execute("REPLICAOF", "NO", "ONE")
+            raise self._not_allowed_error("to become read-only", "replica-read-only is set to no")
 
     def promote(self) -> None:
         """Promote the server to master so that it accepts writes."""
-        observation = self.look()
+        observation = self.inspect()
         self._stop_replicating(observation)
         if observation.note is not None and observation.note.is_left:
-            self.write_note(msgspec.structs.replace(observation.note, is_left=False))
+            self.write_marker(msgspec.structs.replace(observation.note, is_left=False))
 
     def _stop_replicating(self, observation: Observed) -> None:
         """Become a master, and wait for the replicas that `min-replicas-to-write` requires."""
         if observation.is_master:
             return
-        self.order("REPLICAOF", "NO", "ONE")
-        needed = number(self.settings("min-replicas-to-write"), "min-replicas-to-write")
+        self.execute("REPLICAOF", "NO", "ONE")
+        min_replicas = number(self.get_settings("min-replicas-to-write"), "min-replicas-to-write")
         deadline, pause = time.monotonic() + REJOIN_SECONDS, threading.Event()
-        while needed and observation.is_watched and time.monotonic() < deadline:
-            if number(self.look().info, "min_slaves_good_slaves") >= needed:
+        while min_replicas and observation.is_watched and time.monotonic() < deadline:
+            if number(self.inspect().info, "min_slaves_good_slaves") >= min_replicas:
                 return
             pause.wait(REJOIN_POLL_SECONDS)
 
@@ -330,13 +343,13 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         Raises:
             MigrateError: `migrate.not_empty`.
         """
-        if not observed.can_replace(self.look(), other.look()):
-            raise self._got_data("copying keys from another server")
+        if not observed.can_replace(self.inspect(), other.inspect()):
+            raise self._unexpected_data_error("copying keys from another server")
         self.promote()
-        self.order("FLUSHALL", "ASYNC")
+        self.execute("FLUSHALL", "ASYNC")
         self.link.call("FUNCTION", "FLUSH")  # unknown to Redis 6.2
 
-    def _got_data(self, what: str) -> MigrateError:
+    def _unexpected_data_error(self, what: str) -> MigrateError:
         return MigrateError(
             "migrate.not_empty",
             f"new data was just written to {self}",
@@ -344,20 +357,22 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             do="find out which client is writing to it, then run the same command again",
         )
 
-    def pause_and_cut_clients(self, seconds: float, grace: float) -> None:
+    def pause_and_disconnect(self, seconds: float, grace: float) -> None:
         """Pause writes for at most `seconds`, and disconnect all clients.
 
         All commands are paused during the grace period, so that clients can read the replies
         already sent: a lost reply means a job added twice. The write pause and CLIENT KILL are
         pipelined, so they run first afterwards; docs/decisions/migrate.md#cut.
         """
-        kill = ("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+        kill_command = ("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
         self._pause_milliseconds = int(seconds * 1000)
-        write = ("CLIENT", "PAUSE", self._pause_milliseconds, "WRITE")
-        replies = self.link.call_all([("CLIENT", "PAUSE", int(grace * 1000), "ALL"), write, kill])
+        pause_command = ("CLIENT", "PAUSE", self._pause_milliseconds, "WRITE")
+        replies = self.link.call_all(
+            [("CLIENT", "PAUSE", int(grace * 1000), "ALL"), pause_command, kill_command]
+        )
         for reply in replies:
             if isinstance(reply, ErrorReply):
-                raise self._refused("CLIENT PAUSE or KILL", reply.text)
+                raise self._not_allowed_error("CLIENT PAUSE or KILL", reply.text)
 
     def renew_pause(self) -> None:
         """Restart the timeout of the write pause, if this run has paused the server."""
@@ -369,21 +384,23 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         self._pause_milliseconds = 0
         self.link.call("CLIENT", "UNPAUSE")
 
-    def cut_clients(self) -> None:
+    def disconnect_clients(self) -> None:
         """Close the connections of all clients except this one, if the server allows it."""
         reply = self.link.call("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
-        if isinstance(reply, ErrorReply) and not reply.withheld:  # Dragonfly lacks TYPE
+        if (
+            isinstance(reply, ErrorReply) and not reply.is_command_unavailable
+        ):  # Dragonfly lacks TYPE
             clients = preflight.clients(self.list_clients(), CLIENT_NAME)
             self.link.call_all([("CLIENT", "KILL", "ADDR", client.address) for client in clients])
 
-    def write_note(self, note: Note | None) -> None:
+    def write_marker(self, note: Note | None) -> None:
         """Write the migration marker, or delete it if `note` is None."""
         if note is None:
-            self.order("DEL", NOTE_KEY)
+            self.execute("DEL", NOTE_KEY)
         else:
-            self.order("SET", NOTE_KEY, msgspec.json.encode(note).decode())
+            self.execute("SET", NOTE_KEY, msgspec.json.encode(note).decode())
 
-    def settings(self, *names: str) -> dict[str, str]:
+    def get_settings(self, *names: str) -> dict[str, str]:
         """Return the values of the named settings, omitting those that the server lacks."""
         values = {}
         for name in names:
@@ -395,38 +412,38 @@ class MovingServer(AbstractContextManager["MovingServer"]):
     def configure(self, settings: Mapping[str, str]) -> None:
         """Change settings until the server is restarted."""
         for name, value in settings.items():
-            if self.settings(name).get(name, value) != value:
-                self.order("CONFIG", "SET", name, value)
+            if self.get_settings(name).get(name, value) != value:
+                self.execute("CONFIG", "SET", name, value)
 
-    def hosts(self) -> list[str]:
+    def get_bind_addresses(self) -> list[str]:
         """Return the local addresses that the server listens on."""
-        bound = self.settings("bind").get("bind", "").split() or ["*", "-::*"]
-        everywhere = {"*": "0.0.0.0", "::*": "::"}  # noqa: S104  as it does
-        hosts = [everywhere.get(host.lstrip("-"), host.lstrip("-")) for host in bound]
+        bind_addresses = self.get_settings("bind").get("bind", "").split() or ["*", "-::*"]
+        wildcards = {"*": "0.0.0.0", "::*": "::"}  # noqa: S104  as it does
+        hosts = [wildcards.get(host.lstrip("-"), host.lstrip("-")) for host in bind_addresses]
         return [host for host in hosts if ":" not in host or socket.has_dualstack_ipv6()]
 
-    def move_aside(self, port: int) -> None:
+    def change_port(self, port: int) -> None:
         """Move the server to another port. Existing connections stay open."""
         if self.port != port:
-            self.order("CONFIG", "SET", "port", port)
+            self.execute("CONFIG", "SET", "port", port)
             self.port = port
 
-    def move_back(self) -> None:
+    def restore_port(self) -> None:
         """Listen on the usual port again."""
-        self.move_aside(self.usual.port)
+        self.change_port(self.usual.port)
 
-    def remember_role(self) -> bool:
+    def persist_role(self) -> bool:
         """Save the role with CONFIG REWRITE, and return whether that succeeded."""
         return not isinstance(self.link.call("CONFIG", "REWRITE"), ErrorReply)
 
-    def _place(self, fields: Mapping[str, str]) -> tuple[str, int]:
+    def _get_endpoint(self, fields: Mapping[str, str]) -> tuple[str, int]:
         if self._route is not None:
             return self._route.place
         if self.address.path:
             return "127.0.0.1", int(fields.get("tcp_port", "0"))
         return self.usual.host, self.usual.port
 
-    def _refused(self, what: str, why: str) -> TargetError:
+    def _not_allowed_error(self, what: str, why: str) -> TargetError:
         return TargetError(
             "target.not_allowed",
             f"{self} refused {what}",

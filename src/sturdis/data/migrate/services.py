@@ -103,7 +103,7 @@ def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
     ref, labels = keeper_ref(service), pod["metadata"].get("labels") or {}
     pod_label = {POD_NAME: labels[POD_NAME]} if POD_NAME in labels else {}
     original = {"format": formats.FIRST, "selector": before.selector, "ports": before.ports}
-    return SERVICE.manifest(
+    return SERVICE.build_manifest(
         metadata={
             "name": ref.name,
             "namespace": ref.namespace,
@@ -154,10 +154,10 @@ def container_port(port: Mapping[str, Any], pod: Manifest) -> int:
     if isinstance(target, int):
         return target
     numbers = (
-        int(declared["containerPort"])
+        int(port_spec["containerPort"])
         for container in pod["spec"]["containers"]
-        for declared in container.get("ports") or ()
-        if declared.get("name") == target
+        for port_spec in container.get("ports") or ()
+        if port_spec.get("name") == target
     )
     return next(numbers, 0)
 
@@ -213,12 +213,12 @@ def warnings(service: Manifest, ref: Ref, others: Sequence[str]) -> Iterator[str
             f"{listed(others, 3)} will keep pointing to the old server, which will be read-only. "
             f"Before you migrate, switch the affected clients to {ref.name}"
         )
-    undone = f"would point {ref} back to the read-only old server"
+    revert_message = f"would point {ref} back to the read-only old server"
     if tool := owners.git_keeper(service, ()):
-        yield f"{tool} {undone}. Turn off its automatic sync before you migrate"
+        yield f"{tool} {revert_message}. Turn off its automatic sync before you migrate"
     elif release := owners.helm_release(service):
         yield (
-            f"the next upgrade of the Helm release {release} {undone}, and uninstalling the "
+            f"the next upgrade of the Helm release {release} {revert_message}, and uninstalling the "
             "release deletes that Service. Give your clients the new address before you do either"
         )
     elif LAST_APPLIED in (service["metadata"].get("annotations") or {}):

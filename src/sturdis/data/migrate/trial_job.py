@@ -82,18 +82,18 @@ def require_completed(link: Link, address: Address, survey: Survey) -> None:
     )
 
 
-def _remedy(outcome: Refused | Unseen, survey: Survey, untagged: Sequence[str]) -> str:
+def _remedy(outcome: Refused | Unseen, facts: Survey, untagged: Sequence[str]) -> str:
     if isinstance(outcome, Unseen):
         return (
             "give the Redis user access to BullMQ's commands and to all keys, or use a server "
             "that supports these commands"
         )
-    if not (servers.is_dragonfly(survey.target.info) and "undeclared key" in outcome.reason):
+    if not (servers.is_dragonfly(facts.target.info) and "undeclared key" in outcome.reason):
         return f"find out what the new server is missing:\n  {sturdis()} verify --write ADDRESS"
-    do = "start Dragonfly with --default_lua_flags=allow-undeclared-keys --proactor_threads=1"
+    advice = "start Dragonfly with --default_lua_flags=allow-undeclared-keys --proactor_threads=1"
     if untagged:
         return (
-            f"{do}. Using --lock_on_hashtags is not enough, because these queues have no hash "
+            f"{advice}. Using --lock_on_hashtags is not enough, because these queues have no hash "
             f"tag: {listed(untagged, 3)}"
         )
-    return f"{do}, or with --cluster_mode=emulated --lock_on_hashtags"
+    return f"{advice}, or with --cluster_mode=emulated --lock_on_hashtags"

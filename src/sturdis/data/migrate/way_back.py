@@ -20,10 +20,10 @@ def check(old: MovingServer, new: MovingServer, seen: Pair) -> tuple[str, ...]:
     Raises:
         MigrateError: `migrate.not_suited`.
     """
-    note = seen.target.note
-    if note is None or seen.writer is not Side.TARGET or seen.source.role is Role.FOLLOWER:
+    marker = seen.target.note
+    if marker is None or seen.writer is not Side.TARGET or seen.source.role is Role.FOLLOWER:
         return ()
-    sender, receiver = new.look(), old.look()
+    sender, receiver = new.inspect(), old.inspect()
     transfer = Transfer(
         sender,
         receiver,
@@ -33,35 +33,34 @@ def check(old: MovingServer, new: MovingServer, seen: Pair) -> tuple[str, ...]:
         libraries=functions.libraries(new.link),
         names=("new server", "old server"),
     )
-    if objections := tuple(compatibility.objections(transfer)):
-        stay = (
-            f"Or stay on the new server, and confirm the migration:\n  {note.command('--confirm')}"
-        )
+    if problems := tuple(compatibility.objections(transfer)):
+        confirm_advice = f"Or stay on the new server, and confirm the migration:\n  {marker.format_command('--confirm')}"
         raise MigrateError(
             "migrate.not_suited",
             "the old server cannot store the new server's current data, so nothing was changed",
-            why="\n".join(why for why, _do in objections),
-            do=compatibility.combined_advice(do for _why, do in objections) + f"\n{stay}",
+            why="\n".join(why for why, _advice in problems),
+            do=compatibility.combined_advice(advice for _why, advice in problems)
+            + f"\n{confirm_advice}",
         )
     source = seen.source
-    reloads = source.can_replace and (source.can_load or source.may_overwrite)
-    if not (source.is_empty or reloads) and (unknown := writes_unknown_to(old, new)):
-        do = f"copy all keys instead, once clients are stopped:\n  {note.command('--abort')} --copy"
+    can_reload = source.can_replace and (source.can_load or source.may_overwrite)
+    if not (source.is_empty or can_reload) and (unsupported := writes_unknown_to(old, new)):
+        advice = f"copy all keys instead, once clients are stopped:\n  {marker.format_command('--abort')} --copy"
         if not source.can_replace:
-            do = f"empty the old server by running {EMPTYING} {AT_OLD}\nThen {do}"
+            advice = f"empty the old server by running {EMPTYING} {AT_OLD}\nThen {advice}"
         raise MigrateError(
             "migrate.not_suited",
             "the old server would drop writes that it does not support, so nothing was changed",
             why=f"since the migration, clients have used commands that {receiver.product} does "
-            f"not support: {listed(unknown, 5)}",
-            do=do,
+            f"not support: {listed(unsupported, 5)}",
+            do=advice,
         )
     return tuple(compatibility.warnings(transfer)) if transfer.copies else ()
 
 
 def writes_unknown_to(old: MovingServer, new: MovingServer) -> list[str]:
     """Return write commands used since the switch that the old server does not support."""
-    note = new.look().note
-    before = {} if note is None else note.unknown_writes
+    marker = new.inspect().note
+    baseline = {} if marker is None else marker.unknown_writes
     current = inventory.unknown_writes(new.link, old.link)
-    return sorted(name.upper() for name, calls in current.items() if calls != before.get(name, 0))
+    return sorted(name.upper() for name, calls in current.items() if calls != baseline.get(name, 0))

@@ -56,32 +56,32 @@ def resolve(
     """
     commands: list[Resolution] = []
     undecided: list[str] = []
-    earlier = {(queue.db, queue.base): queue for queue in before.queues} if before else {}
+    baseline_queues = {(queue.db, queue.base): queue for queue in before.queues} if before else {}
     for queue in now.queues:
-        resolver = _QueueResolver(queue, earlier.get((queue.db, queue.base)), told)
-        commands.extend(resolver.commands())
+        resolver = _QueueResolver(queue, baseline_queues.get((queue.db, queue.base)), told)
+        commands.extend(resolver.iter_commands())
         undecided.extend(resolver.undecided)
-        id_numbers = (lost.get(queue.base, Numbers(0, 0)), Numbers.of(queue.ids))
+        id_numbers = (lost.get(queue.base, Numbers(0, 0)), Numbers.from_ids(queue.ids))
         commands.append(_raise_counter(queue, max(numbers.given for numbers in id_numbers)))
-        if beyond := max(numbers.beyond for numbers in id_numbers):
+        if oversized_id := max(numbers.beyond for numbers in id_numbers):
             undecided.append(
                 f"{key_name(queue.db, queue.base)}: the ID counter is not raised above job ID "
-                f"{beyond}, because BullMQ generates duplicate IDs from 10^14 upward"
+                f"{oversized_id}, because BullMQ generates duplicate IDs from 10^14 upward"
             )
     return Resolved(tuple(commands), tuple(undecided))
 
 
-def _raise_counter(queue: QueueJobs, highest: int) -> Resolution:
-    new_counter = max(queue.counter, highest) + SPARE_IDS
+def _raise_counter(queue: QueueJobs, highest_id: int) -> Resolution:
+    new_counter = max(queue.counter, highest_id) + SPARE_IDS
     why = f"new jobs will get IDs above {new_counter}, so that no lost job's ID is reused"
-    words = (b"INCRBY", queue.base + b":id", b"%d" % (new_counter - queue.counter))
-    return Resolution(queue.db, words, why)
+    args = (b"INCRBY", queue.base + b":id", b"%d" % (new_counter - queue.counter))
+    return Resolution(queue.db, args, why)
 
 
-def _is_in_state(state: bytes, places: Mapping[bytes, int]) -> bool:
+def _is_in_state(state: bytes, state_counts: Mapping[bytes, int]) -> bool:
     """Return whether a job is in `state`; BullMQ 5 renames `wait` when it pauses a queue."""
     waiting = {b"wait", b"paused"}
-    return state in places or (state in waiting and bool(waiting & places.keys()))
+    return state in state_counts or (state in waiting and bool(waiting & state_counts.keys()))
 
 
 class _QueueResolver:
@@ -91,97 +91,112 @@ class _QueueResolver:
         self, queue: QueueJobs, earlier: QueueJobs | None, last_seen: Mapping[Job, JobLastSeen]
     ) -> None:
         self._queue = queue
-        self._earlier = earlier
+        self._baseline = earlier
         self._last_seen = last_seen
         self.undecided: list[str] = []
 
-    def commands(self) -> Iterator[Resolution]:
+    def iter_commands(self) -> Iterator[Resolution]:
         """Yield the queue's corrective commands."""
-        for job_id, places in sorted(self._queue.places().items()):
+        for job_id, state_counts in sorted(self._queue.count_occurrences().items()):
             if not self._queue.is_marker(job_id):
-                yield from self._resolve_placed(job_id, dict(places))
-        earlier_orphans = self._earlier.orphans if self._earlier else frozenset()
+                yield from self._resolve_job(job_id, dict(state_counts))
+        earlier_orphans = self._baseline.orphans if self._baseline else frozenset()
         for job_id in sorted(self._queue.orphans - earlier_orphans):
             yield from self._resolve_orphan(job_id)
 
-    def _resolve_placed(self, job_id: bytes, places: Mapping[bytes, int]) -> Iterator[Resolution]:
+    def _resolve_job(
+        self, job_id: bytes, state_counts: Mapping[bytes, int]
+    ) -> Iterator[Resolution]:
         """Yield the corrections for a job, given its number of entries in each state."""
         queue = self._queue
         if job_id not in queue.hashes:
-            yield from self._remove(job_id, places, None, "its hash was lost")
+            yield from self._remove(job_id, state_counts, None, "its hash was lost")
             return
-        if job_id in queue.without_data and (pending := places.keys() & PENDING):
-            pending_places = {part: places[part] for part in pending}
-            yield from self._remove(job_id, pending_places, None, "its data was lost")
-            self.undecided.append(f"{self._job_name(job_id)}: the job's data was lost")
-            places = {part: count for part, count in places.items() if part not in pending}
+        if job_id in queue.without_data and (pending := state_counts.keys() & PENDING):
+            pending_counts = {part: state_counts[part] for part in pending}
+            yield from self._remove(job_id, pending_counts, None, "its data was lost")
+            self.undecided.append(f"{self._format_job_name(job_id)}: the job's data was lost")
+            state_counts = {
+                part: count for part, count in state_counts.items() if part not in pending
+            }
         last_seen = self._last_seen.get(Job(queue.db, queue.base, job_id))
         if last_seen is not None and last_seen.state == REMOVED:
-            yield from self._remove(job_id, places, None, "it had been removed")
-        elif last_seen is not None and last_seen.state in PENDING and places.keys() & FINISHED:
-            yield from self._keep_finished(job_id, places, last_seen)
-        elif last_seen is not None and places and not _is_in_state(last_seen.state, places):
-            yield from self._move(job_id, places, last_seen)
-        elif len(places) > 1 or sum(places.values()) > 1:
-            kept = (
+            yield from self._remove(job_id, state_counts, None, "it had been removed")
+        elif (
+            last_seen is not None and last_seen.state in PENDING and state_counts.keys() & FINISHED
+        ):
+            yield from self._keep_finished(job_id, state_counts, last_seen)
+        elif (
+            last_seen is not None
+            and state_counts
+            and not _is_in_state(last_seen.state, state_counts)
+        ):
+            yield from self._move(job_id, state_counts, last_seen)
+        elif len(state_counts) > 1 or sum(state_counts.values()) > 1:
+            kept_state = (
                 last_seen.state
-                if last_seen and last_seen.state in places
-                else next(state for state in LATEST if state in places)
+                if last_seen and last_seen.state in state_counts
+                else next(state for state in LATEST if state in state_counts)
             )
             why = (
                 "according to its last surviving write"
                 if last_seen
                 else "which is the later of its states"
             )
-            yield from self._remove(job_id, places, kept, f"it stays in {kept.decode()}, {why}")
+            yield from self._remove(
+                job_id, state_counts, kept_state, f"it stays in {kept_state.decode()}, {why}"
+            )
 
     def _keep_finished(
-        self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
+        self, job_id: bytes, state_counts: Mapping[bytes, int], last_seen: JobLastSeen
     ) -> Iterator[Resolution]:
         """Keep a job in its finished state, since the later write may be stale or duplicated."""
-        kept = next(state for state in LATEST if state in places)
+        kept_state = next(state for state in LATEST if state in state_counts)
         yield from self._remove(
-            job_id, places, kept, f"it stays in {kept.decode()}, because it has finished"
+            job_id,
+            state_counts,
+            kept_state,
+            f"it stays in {kept_state.decode()}, because it has finished",
         )
         self.undecided.append(
-            f"{self._job_name(job_id)}: the job stays in {kept.decode()}, although a later write "
+            f"{self._format_job_name(job_id)}: the job stays in {kept_state.decode()}, although a later write "
             f"moves it to {last_seen.state.decode()}. If you had retried this job, you need to "
             "retry it again"
         )
 
     def _move(
-        self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
+        self, job_id: bytes, state_counts: Mapping[bytes, int], last_seen: JobLastSeen
     ) -> Iterator[Resolution]:
         """Remove a job from its current states, and add it to its last seen state."""
         why = "according to its last surviving write"
         yield from self._remove(
-            job_id, places, None, f"it moves to {last_seen.state.decode()}, {why}"
+            job_id, state_counts, None, f"it moves to {last_seen.state.decode()}, {why}"
         )
         yield self._add(job_id, last_seen, why)
 
     def _add(self, job_id: bytes, state: JobLastSeen, why: str) -> Resolution:
         key = self._queue.base + b":" + state.state
-        words = (
+        args = (
             (b"LPUSH", key, job_id) if state.state in LISTS else (b"ZADD", key, state.score, job_id)
         )
-        reason = self._reason(job_id, f"it moves to {state.state.decode()}, {why}")
-        return Resolution(self._queue.db, words, reason)
+        reason = self._format_reason(job_id, f"it moves to {state.state.decode()}, {why}")
+        return Resolution(self._queue.db, args, reason)
 
     def _remove(
-        self, job_id: bytes, places: Mapping[bytes, int], kept: bytes | None, why: str
+        self, job_id: bytes, state_counts: Mapping[bytes, int], kept_state: bytes | None, why: str
     ) -> Iterator[Resolution]:
         """Remove a job from all states, optionally keeping a single entry in one of them."""
-        for part in sorted(places):
-            key, count = self._queue.base + b":" + part, places[part]
-            if part == kept:
+        for part in sorted(state_counts):
+            key, count = self._queue.base + b":" + part, state_counts[part]
+            if part == kept_state:
                 count -= 1
             if count < 1:
                 continue
             if part in LISTS:  # newer entries are at the head of a list
-                words: Words = (b"LREM", key, b"%d" % count, job_id)
+                args: Words = (b"LREM", key, b"%d" % count, job_id)
             else:
-                words = (b"ZREM", key, job_id)
-            yield Resolution(self._queue.db, words, self._reason(job_id, why))
+                args = (b"ZREM", key, job_id)
+            yield Resolution(self._queue.db, args, self._format_reason(job_id, why))
 
     def _resolve_orphan(self, job_id: bytes) -> Iterator[Resolution]:
         queue = self._queue
@@ -191,7 +206,7 @@ class _QueueResolver:
         state = last_seen or queue.by_hash.get(job_id)
         if job_id in queue.without_data:
             self.undecided.append(
-                f"{self._job_name(job_id)}: the job's hash still exists, but its data was lost"
+                f"{self._format_job_name(job_id)}: the job's hash still exists, but its data was lost"
             )
         elif state is not None:
             why = (
@@ -201,8 +216,8 @@ class _QueueResolver:
             )
             yield self._add(job_id, state, why)
 
-    def _job_name(self, job_id: bytes) -> str:
+    def _format_job_name(self, job_id: bytes) -> str:
         return key_name(self._queue.db, self._queue.base + b":" + job_id)
 
-    def _reason(self, job_id: bytes, why: str) -> str:
-        return f"job {self._job_name(job_id)}: {why}"
+    def _format_reason(self, job_id: bytes, why: str) -> str:
+        return f"job {self._format_job_name(job_id)}: {why}"

@@ -78,9 +78,13 @@ ROOM = 16 << 20
 def free_copy_path(path: Path, before: str = "repair") -> Path:
     """Return an unused backup path next to a folder, named for the operation and the time."""
     timestamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
-    first = path.with_name(f"{path.name}.before-{before}-{timestamp}")
-    numbered = (first.with_name(f"{first.name}-{number}") for number in itertools.count(2))
-    return next(name for name in itertools.chain((first,), numbered) if not os.path.lexists(name))
+    base_path = path.with_name(f"{path.name}.before-{before}-{timestamp}")
+    numbered_paths = (
+        base_path.with_name(f"{base_path.name}-{number}") for number in itertools.count(2)
+    )
+    return next(
+        name for name in itertools.chain((base_path,), numbered_paths) if not os.path.lexists(name)
+    )
 
 
 def require_copy_room(path: Path, keep: Path, more: int) -> None:
@@ -111,79 +115,81 @@ def make_copy(
     Raises:
         DataError: `data.not_writable`, `data.not_empty` or `data.changed`; no copy is left then.
     """
-    partial = keep.with_name(f"{keep.name}.partial")
-    refusing = data_folder.refusing(
+    partial_dir = keep.with_name(f"{keep.name}.partial")
+    error_context = data_folder.refusing(
         keep.parent,
         what="cannot write to the directory {}",
         do="choose a different location for the backup with --keep",
     )
-    with refusing:
+    with error_context:
         if os.path.lexists(keep):
             raise copy_place_taken(keep)
         for leftover in keep.parent.glob(f"{path.name}.before-*.partial"):
             shutil.rmtree(leftover, ignore_errors=True)  # left by a killed repair
-        shutil.rmtree(partial, ignore_errors=True)
+        shutil.rmtree(partial_dir, ignore_errors=True)
         try:
-            _copy_all(path, keep, partial, tell)
+            _copy_all(path, keep, partial_dir, tell)
             require_same()
         except (DataError, OSError):  # free the space in case the disk is full
-            shutil.rmtree(partial, ignore_errors=True)
+            shutil.rmtree(partial_dir, ignore_errors=True)
             raise
-        partial.rename(keep)
+        partial_dir.rename(keep)
         local_files.sync_folder(keep.parent)
 
 
-def _paths_to_copy(path: Path, keep: Path) -> Iterator[Path]:
+def _paths_to_copy(path: Path, backup_dir: Path) -> Iterator[Path]:
     """Yield the paths to copy, parents first; `appendonlydir` may be a symlink."""
     aof_folder = path / guard.FOLDER
-    linked = aof_folder.rglob("*") if aof_folder.is_symlink() else ()
-    for entry in sorted({*path.rglob("*"), *linked}):
-        if not _is_excluded(entry, path, keep):
+    linked_paths = aof_folder.rglob("*") if aof_folder.is_symlink() else ()
+    for entry in sorted({*path.rglob("*"), *linked_paths}):
+        if not _is_excluded(entry, path, backup_dir):
             yield entry
 
 
-def _copy_all(path: Path, keep: Path, partial: Path, tell: Callable[[CopyProgress], None]) -> None:
+def _copy_all(
+    path: Path, backup_dir: Path, partial_dir: Path, on_progress: Callable[[CopyProgress], None]
+) -> None:
     with rights.of_owner(path):
-        paths = list(_paths_to_copy(path, keep))
+        paths = list(_paths_to_copy(path, backup_dir))
     total = sum(entry.stat().st_size for entry in paths if entry.is_file())
     copied_bytes = 0
-    partial.mkdir(mode=0o700, parents=True)
+    partial_dir.mkdir(mode=0o700, parents=True)
     for entry in paths:
         relative = entry.relative_to(path)
         # Follow symlinks here, because the repair modifies their targets.
         source = entry.resolve() if relative.parts[0] == guard.FOLDER else entry
-        copied_bytes += _copy_entry(source, partial / relative, path)
-        tell(CopyProgress("copying", copied_bytes, total, "bytes"))
-    for folder in (partial, *(entry for entry in partial.rglob("*") if entry.is_dir())):
+        copied_bytes += _copy_entry(source, partial_dir / relative, path)
+        on_progress(CopyProgress("copying", copied_bytes, total, "bytes"))
+    for folder in (partial_dir, *(entry for entry in partial_dir.rglob("*") if entry.is_dir())):
         local_files.sync_folder(folder)
 
 
-def _is_excluded(entry: Path, path: Path, keep: Path) -> bool:
+def _is_excluded(entry: Path, path: Path, backup_dir: Path) -> bool:
     """Return whether to skip a path: a lock, or a backup inside the folder."""
     top_name = entry.relative_to(path).parts[0]
     if top_name in (data_folder.LOCK, data_folder.UP_LOCK):
         return True
-    is_this_backup = keep.parent == path and top_name.startswith(keep.name)
+    is_this_backup = backup_dir.parent == path and top_name.startswith(backup_dir.name)
     return is_this_backup or top_name.startswith(("before-repair", "before-undo"))
 
 
-def _copy_entry(source: Path, to: Path, path: Path) -> int:
+def _copy_entry(source: Path, destination: Path, path: Path) -> int:
     """Copy a file or folder of the data folder `path`, and return the bytes copied.
 
     Sockets and other special files are skipped.
     """
     if source.is_symlink():
-        to.symlink_to(source.readlink())
+        destination.symlink_to(source.readlink())
         return 0
     if source.is_dir():
-        to.mkdir(mode=0o700)
+        destination.mkdir(mode=0o700)
         return 0
     if not is_file(source):
         return 0
     with rights.of_owner(path):
         reader = source.open("rb")
     with reader:
-        return copy_verified(reader, to)
+        return copy_verified(reader, destination)
 
 
 def copy_verified(reader: BinaryIO, to: Path) -> int:

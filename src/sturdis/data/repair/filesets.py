@@ -145,22 +145,22 @@ def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, 
     increments = sorted(
         (entry for entry in entries if entry.kind is FileKind.INCREMENT), key=_number
     )
-    readings: list[FileSet] = []
+    file_sets: list[FileSet] = []
     problem = manifest if isinstance(manifest, str) else ""
     if isinstance(manifest, Manifest):
-        listed = _with_rank(_by_manifest(manifest, files), bases, increments, files)
+        manifest_set = _with_rank(_by_manifest(manifest, files), bases, increments, files)
         # the manifest is trusted on which increments the base contains
-        listed = replace(listed, rank=listed.rank._replace(omitted=0))
-        readings.append(listed)
-        problem = f"{guard.MANIFEST} does not match the files: {_manifest_doubt(listed)}"
+        manifest_set = replace(manifest_set, rank=manifest_set.rank._replace(omitted=0))
+        file_sets.append(manifest_set)
+        problem = f"{guard.MANIFEST} does not match the files: {_manifest_doubt(manifest_set)}"
     possible_bases: list[ManifestEntry | None] = [*bases] or [None]
     for base in possible_bases:
-        for reading in _by_names(base, increments, files, problem):
-            if reading.loaded not in [known.loaded for known in readings]:
-                readings.append(_with_rank(reading, bases, increments, files))
+        for file_set in _by_names(base, increments, files, problem):
+            if file_set.loaded not in [existing.loaded for existing in file_sets]:
+                file_sets.append(_with_rank(file_set, bases, increments, files))
     return tuple(
         sorted(
-            (candidate for candidate in readings if candidate.loaded),
+            (candidate for candidate in file_sets if candidate.loaded),
             key=lambda candidate: candidate.rank,
         )
     )
@@ -179,7 +179,7 @@ def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Man
             return f"{guard.MANIFEST} is damaged: {entry_problem}"
     if not manifest.increments:
         return f"{guard.MANIFEST} does not list any incremental file"
-    if all(entry.name in files for entry in manifest.loaded):
+    if all(entry.name in files for entry in manifest.active_files):
         may_be_first = manifest.base is None
         facts = {
             name: FileFacts(
@@ -196,12 +196,12 @@ def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Man
 def _entry_problem(entry: ManifestEntry, files: Collection[bytes]) -> str:
     """Describe any mismatch between a manifest entry and its filename, or return ""."""
     name = to_text(entry.name)
-    implied = _entry_of(name)
-    if implied is None:
+    parsed_entry = _entry_of(name)
+    if parsed_entry is None:
         return "" if entry.name in files else f"it lists {name}, which is not a valid AOF file name"
-    if implied.sequence != entry.sequence:
+    if parsed_entry.sequence != entry.sequence:
         return f"it lists {name} with the sequence number {entry.sequence}"
-    if entry.kind not in (FileKind.HISTORY, implied.kind):
+    if entry.kind not in (FileKind.HISTORY, parsed_entry.kind):
         return (
             f"it lists {name} as {'a base' if entry.kind is FileKind.BASE else 'an incremental'} "
             "file, which contradicts its name"
@@ -216,8 +216,8 @@ def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
     present = [entry for entry in manifest.increments if entry.name in files]
     missing = [entry for entry in manifest.increments if entry.name not in files]
     gaps = frozenset(
-        next((entry.name for entry in present if entry.sequence > absent.sequence), b"")
-        for absent in missing
+        next((entry.name for entry in present if entry.sequence > missing_entry.sequence), b"")
+        for missing_entry in missing
     )
     names = [to_text(entry.name) for entry in missing]
     return FileSet(
@@ -229,11 +229,11 @@ def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
     )
 
 
-def _manifest_doubt(listed: FileSet) -> str:
+def _manifest_doubt(manifest_set: FileSet) -> str:
     """Return why the manifest may list the wrong files."""
-    if listed.problem:
-        return listed.problem
-    condition = "missing" if listed.base_lost else "damaged, but older files are intact"
+    if manifest_set.problem:
+        return manifest_set.problem
+    condition = "missing" if manifest_set.base_lost else "damaged, but older files are intact"
     return f"the base file that it lists is {condition}"
 
 
@@ -253,21 +253,21 @@ def _by_names(
     if increments and increments[-1].sequence >= base.sequence:
         in_base[-1] = False  # the newest incremental file is never in a base file
     first_kept = max((number + 1 for number, is_in in enumerate(in_base) if is_in), default=0)
-    doubtful_end = first_kept
-    while doubtful_end < len(in_base) and in_base[doubtful_end] is None:
-        doubtful_end += 1
-    doubtful = increments[first_kept:doubtful_end]
+    ambiguous_end = first_kept
+    while ambiguous_end < len(in_base) and in_base[ambiguous_end] is None:
+        ambiguous_end += 1
+    ambiguous = increments[first_kept:ambiguous_end]
     skipped = ", ".join(to_text(entry.name) for entry in increments[:first_kept])
     description = (
         f"{problem} (skipping {skipped}, because the base file is newer)" if skipped else problem
     )
     notes = tuple(
         f"{to_text(entry.name)} is kept, although the base file may already contain its writes"
-        for entry in doubtful
+        for entry in ambiguous
     )
     yield _file_set(base, increments[first_kept:], description, notes)
-    if doubtful:
-        yield _file_set(base, increments[first_kept + len(doubtful) :], description, ())
+    if ambiguous:
+        yield _file_set(base, increments[first_kept + len(ambiguous) :], description, ())
 
 
 APART = 1
@@ -301,8 +301,8 @@ def _file_set(
     numbers = [1 if base and base.sequence == 1 else None, *map(_number, increments)]
     gaps = frozenset(
         entry.name
-        for entry, before in zip(increments, numbers, strict=False)
-        if before is not None and entry.sequence > before + (entry is not increments[0])
+        for entry, previous in zip(increments, numbers, strict=False)
+        if previous is not None and entry.sequence > previous + (entry is not increments[0])
     )
     return FileSet(base, tuple(increments), problem, base is None, gaps, undecided)
 
@@ -317,7 +317,7 @@ def _with_rank(
     base = files[file_set.base.name] if file_set.base else None
     loaded = {entry.name for entry in file_set.loaded}
     latest = max((files[name].last or 0 for name in loaded), default=0)
-    highest = max(map(_number, file_set.increments), default=0)
+    max_sequence = max(map(_number, file_set.increments), default=0)
     unread = omitted = 0
     for entry in increments:
         file = files[entry.name]
@@ -326,15 +326,15 @@ def _with_rank(
         is_in_base = (
             _base_contains(base, file_set.base, file, entry) if base and file_set.base else False
         )
-        if entry.sequence < highest:
+        if entry.sequence < max_sequence:
             unread += is_in_base is False
             omitted += is_in_base is None
         elif not is_in_base:
             unread += not latest or file.last is None or file.last >= latest - APART
-    lost = file_set.base_lost or (file_set.base is None and bool(bases))
-    damaged = base is not None and not base.is_whole
-    rank = Rank(unread, lost, len(file_set.gap_before), damaged, omitted)
-    return replace(file_set, base_lost=lost, rank=rank)
+    base_lost = file_set.base_lost or (file_set.base is None and bool(bases))
+    base_damaged = base is not None and not base.is_whole
+    rank = Rank(unread, base_lost, len(file_set.gap_before), base_damaged, omitted)
+    return replace(file_set, base_lost=base_lost, rank=rank)
 
 
 def renamed(
@@ -354,19 +354,19 @@ def renamed(
         present: Names that are taken.
         snapshots: Names of the files that begin with an RDB.
     """
-    highest = highest_number(found, present)
+    max_sequence = highest_number(found, present)
     entries: dict[bytes, ManifestEntry] = {}
     if found.base is not None:
         entries[found.base.name] = found.base
         if found.base.name in changed:
             kind = "base.rdb" if found.base.name in snapshots else "base.aof"
-            entries[found.base.name] = _renumber(found.base, highest + 1, kind)
+            entries[found.base.name] = _renumber(found.base, max_sequence + 1, kind)
     is_new = False
     for entry in found.increments:
         is_new = is_new or entry.name in changed
         if is_new:
-            highest += 1
-        entries[entry.name] = _renumber(entry, highest, "incr.aof") if is_new else entry
+            max_sequence += 1
+        entries[entry.name] = _renumber(entry, max_sequence, "incr.aof") if is_new else entry
     return entries
 
 

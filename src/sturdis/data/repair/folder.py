@@ -50,23 +50,23 @@ def require_folder(path: Path) -> FolderSurvey:
         )
     if data_folder.is_group(path):
         raise _sentinel_folder(path)
-    folder_survey = survey(path)
-    forms.refuse_running(folder_survey, PLAIN.sturdis("repair", str(path)))
+    directory_scan = survey(path)
+    forms.refuse_running(directory_scan, PLAIN.sturdis("repair", str(path)))
     if not (path / guard.FOLDER).is_dir():
-        forms.refuse_other_forms(folder_survey, PLAIN.sturdis("repair", str(path)))
+        forms.refuse_other_forms(directory_scan, PLAIN.sturdis("repair", str(path)))
         raise no_append_only_file(path)
-    return folder_survey
+    return directory_scan
 
 
 def _sentinel_folder(path: Path) -> DataError:
     """Build the error for a Sentinel directory, whose servers must be repaired separately."""
-    inspect = PLAIN.sturdis("doctor", "--data", str(path))
+    doctor_command = PLAIN.sturdis("doctor", "--data", str(path))
     return DataError(
         "data.no_aof",
         f"{path} is the data directory of a Sentinel deployment",
         why="each of its servers has its own append-only file, in server-1, server-2 and server-3",
         do="check the data of each server:\n"
-        f"  {inspect}\n"
+        f"  {doctor_command}\n"
         "Then repair one server at a time:\n"
         f"  {PLAIN.sturdis('repair', str(path / 'server-N'))}",
     )
@@ -74,12 +74,12 @@ def _sentinel_folder(path: Path) -> DataError:
 
 def no_append_only_file(path: Path) -> DataError:
     """Build the error for a directory that has no append-only file."""
-    shown = ", ".join(sorted(names_in(path))[: data_folder.NAMES_SHOWN]) or "nothing"
+    listing = ", ".join(sorted(names_in(path))[: data_folder.NAMES_SHOWN]) or "nothing"
     is_aof_folder = path.name == guard.FOLDER
     return DataError(
         "data.no_aof",
         f"no Redis or Valkey append-only file found in {path}",
-        why=f"it has no {guard.FOLDER}/ with a base or incremental file. It contains {shown}",
+        why=f"it has no {guard.FOLDER}/ with a base or incremental file. It contains {listing}",
         do=f"pass the parent directory:\n  {PLAIN.sturdis('repair', str(path.parent))}"
         if is_aof_folder
         else f"pass the directory from the server's `dir` setting:\n  {sturdis()} repair DIR",
@@ -140,11 +140,11 @@ def unreadable(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        where = error.filename if isinstance(error.filename, str) else str(path)
+        filename = error.filename if isinstance(error.filename, str) else str(path)
         raise DataError(
             "data.not_readable",
             f"cannot read the directory {path}",
-            why=f"{error.strerror}: {where}",
+            why=f"{error.strerror}: {filename}",
             do="run the command again as a user with permission to read these files",
         ) from error
 
@@ -232,7 +232,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         for lock in self._locks:
             os.close(lock)
 
-    def watch(self) -> None:
+    def record_file_stats(self) -> None:
         """Record each file's size and mtime, to detect later changes by anything but this repair.
 
         Raises:
@@ -245,24 +245,24 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             refuse_used_folder(self.path)
             self._file_stats = self._stat_files()
 
-    def look(self) -> FolderContents:
+    def inspect(self) -> FolderContents:
         """Read the folder, without changing it.
 
         Raises:
             DataError: The folder has no AOF, is in use, or cannot be read.
         """
-        self.watch()
+        self.record_file_stats()
         with unreadable(self.path), rights.of_owner(self.path):
-            text = self.manifest()
+            text = self.read_manifest()
             if text is None:
-                do = (
+                advice = (
                     "make a copy of the directory, and rename the manifest in that copy:\n"
                     f"  {{}}\n"
                     f"Then run `{sturdis()} repair` on the copy, and change the manifest's name "
                     "back"
                 )
-                guard.refuse_other_name(str(self.parts), names_in(self.parts), do)
-            marker = self.marker()
+                guard.refuse_other_name(str(self.parts), names_in(self.parts), advice)
+            marker = self.read_pending_marker()
             leftovers = _superseded(marker, text) if marker else set()
             files = [path for path in self.parts.iterdir() if copies.is_file(path)]
             texts = {
@@ -271,36 +271,46 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                 if path.name not in leftovers
                 and (filesets.is_part(path.name) or os.fsencode(path.name) in (text or b""))
             }
-            return self._contents(text, texts)
+            return self._analyze_files(text, texts)
 
-    def _contents(self, manifest: bytes | None, texts: Mapping[bytes, bytes]) -> FolderContents:
+    def _analyze_files(
+        self, manifest: bytes | None, texts: Mapping[bytes, bytes]
+    ) -> FolderContents:
         verdicts = {
             name: snapshots.verify(text)
             for name, text in texts.items()
             if snapshots.is_snapshot(os.fsdecode(name), text[: servers.HEAD_BYTES])
         }
-        stored = [self._stored_file(name, text, verdicts.get(name)) for name, text in texts.items()]
-        readings = filesets.find(manifest, stored)
-        if not readings:
+        stored_files = [
+            self._read_file_metadata(name, text, verdicts.get(name)) for name, text in texts.items()
+        ]
+        file_sets = filesets.find(manifest, stored_files)
+        if not file_sets:
             raise no_append_only_file(self.path)
         record = data_folder.read_record(self.path)
-        return FolderContents(readings, texts, verdicts, record)
+        return FolderContents(file_sets, texts, verdicts, record)
 
-    def _stored_file(self, name: bytes, text: bytes, verdict: Verdict | None) -> StoredFile:
-        modified = self.file(name).stat().st_mtime
+    def _read_file_metadata(self, name: bytes, text: bytes, verdict: Verdict | None) -> StoredFile:
+        modified = self.get_file_path(name).stat().st_mtime
         if verdict is None:
             return StoredFile(name, len(text), *filesets.write_times(name, text), modified)
-        began = servers.created(text[: servers.HEAD_BYTES])
+        created_at = servers.created(text[: servers.HEAD_BYTES])
         is_empty = servers.is_empty(text[: servers.HEAD_BYTES])
         return StoredFile(
-            name, len(text), began, began, modified, is_empty=is_empty, is_whole=verdict.intact
+            name,
+            len(text),
+            created_at,
+            created_at,
+            modified,
+            is_empty=is_empty,
+            is_whole=verdict.intact,
         )
 
     def _stat_files(self) -> dict[Path, tuple[int, int]]:
         stats = ((path, path.stat()) for path in self.parts.iterdir())
         return {path: (info.st_size, info.st_mtime_ns) for path, info in stats}
 
-    def file(self, name: bytes) -> Path:
+    def get_file_path(self, name: bytes) -> Path:
         """Return the path of a file in `appendonlydir`."""
         return self.parts / os.fsdecode(name)
 
@@ -313,18 +323,18 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         self._mapped.append(mapped)
         return cast("bytes", mapped)
 
-    def manifest(self) -> bytes | None:
+    def read_manifest(self) -> bytes | None:
         """Return the manifest's content; None if it is missing."""
         path = self.parts / guard.MANIFEST
         with contextlib.suppress(FileNotFoundError):
             return local_files.read_small(path)
         return None
 
-    def marker(self) -> Marker | None:
+    def read_pending_marker(self) -> Marker | None:
         """Read the marker of an interrupted repair; None if there is none."""
         return markers.read(self.path / MARKER)
 
-    def repaired(self) -> Marker | None:
+    def read_last_repair(self) -> Marker | None:
         """Read the marker of the last repair; None if there was none, or it was undone."""
         record = self.parts / REPAIRED
         return markers.read(record) if markers.is_trusted(record) else None
@@ -341,11 +351,11 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             if not os.access(path, os.W_OK | os.X_OK) or os.statvfs(path).f_flag & os.ST_RDONLY:
                 raise folder_read_only(path)
 
-    def is_unsettled(self) -> bool:
+    def has_interrupted_repair(self) -> bool:
         """Return whether an earlier repair was interrupted."""
         return (self.path / MARKER).exists()
 
-    def hold(self) -> None:
+    def acquire_locks(self) -> None:
         """Lock out servers and other repairs until the block ends; a second call does nothing.
 
         Raises:
@@ -371,19 +381,19 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         if self._stat_files() != self._file_stats:
             raise files_changed(self.path)
 
-    def settle(self) -> bool:
+    def finish_or_roll_back(self) -> bool:
         """Finish an interrupted repair, or roll it back.
 
         Returns:
             Whether it was finished, that is, its new files are in place.
         """
-        marker = self.marker()
+        marker = self.read_pending_marker()
         if marker is None:
             return False
         is_ours = markers.is_trusted(self.path / MARKER)
         with unwritable(self.path):
             with rights.of_owner(self.path):
-                text = self.manifest()
+                text = self.read_manifest()
                 for name in (*_superseded(marker, text), BESIDE):
                     (self.parts / name).unlink(missing_ok=True)
                     self._file_stats.pop(self.parts / name, None)
@@ -394,20 +404,20 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             local_files.sync_folder(self.path)
         return is_new
 
-    def _retire_marker(self, done: Marker | None) -> None:
+    def _retire_marker(self, finished_marker: Marker | None) -> None:
         """Remove the in-progress marker, saving it for `--undo` if the repair finished."""
         record = self.parts / REPAIRED
-        if done is not None and not done.undoes:
+        if finished_marker is not None and not finished_marker.undoes:
             record.unlink(missing_ok=True)  # another user may own it, and could change it
-            local_files.write_durably(record, msgspec.json.encode(done))
+            local_files.write_durably(record, msgspec.json.encode(finished_marker))
             info = record.stat()
             self._file_stats[record] = info.st_size, info.st_mtime_ns
-        elif done is not None:
+        elif finished_marker is not None:
             record.unlink(missing_ok=True)
             self._file_stats.pop(record, None)
         (self.path / MARKER).unlink()
 
-    def require_room(self, more: int) -> None:
+    def require_disk_space(self, more: int) -> None:
         """Check that there is enough disk space for the backup and the new files.
 
         Raises:
@@ -415,7 +425,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         """
         copies.require_copy_room(self.path, self.keep, more)
 
-    def copy_whole(self, tell: Tell) -> None:
+    def create_backup(self, tell: Tell) -> None:
         """Back up the whole folder.
 
         Raises:
@@ -423,7 +433,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         """
         copies.make_copy(self.path, self.keep, tell, self._require_unchanged)
 
-    def swap(
+    def swap_files(
         self,
         manifest: bytes | None,
         stay: Collection[str],
@@ -451,12 +461,12 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             self._write_marker(Marker(str(self.keep), text, [*map(os.fsdecode, new)], old, undoes))
             for number, (name, source) in enumerate(new.items()):
                 with self._open_source(source) as content, rights.of_owner(self.path):
-                    copies.copy_verified(content, self.file(name))
-                    copies.give_to_owner(self.path, self.file(name))
+                    copies.copy_verified(content, self.get_file_path(name))
+                    copies.give_to_owner(self.path, self.get_file_path(name))
                 tell(CopyProgress("writing the new files", number + 1, len(new), "files"))
             with rights.of_owner(self.path):
                 self._commit_manifest(manifest)
-        self.settle()
+        self.finish_or_roll_back()
 
     def _open_source(self, source: Path) -> BinaryIO:
         """Open a new file's content; an unchanged file is a symlink back into this folder."""
@@ -492,12 +502,12 @@ def _is_in_place(marker: Marker, manifest: bytes | None) -> bool:
     """
     if marker.manifest is None or manifest is None:
         return marker.manifest is None and manifest is None
-    same = manifest == marker.manifest.encode(errors="surrogateescape")
-    return same or any(os.fsencode(name) in manifest for name in marker.new)
+    is_identical = manifest == marker.manifest.encode(errors="surrogateescape")
+    return is_identical or any(os.fsencode(name) in manifest for name in marker.new)
 
 
 def _superseded(marker: Marker, manifest: bytes | None) -> set[str]:
     """Return the files of an interrupted repair that the manifest no longer lists."""
     names = marker.old if _is_in_place(marker, manifest) else marker.new
-    named = manifest or b""
-    return {name for name in names if "/" not in name and os.fsencode(name) not in named}
+    manifest_text = manifest or b""
+    return {name for name in names if "/" not in name and os.fsencode(name) not in manifest_text}

@@ -43,16 +43,16 @@ def correct(
     if _is_valid(text, start, arities):  # valid by itself, but in the wrong place
         return None
     fixes = [
-        (at, byte)
-        for at, replacements in _candidates(text, start, fault, arities)
+        (offset, byte)
+        for offset, replacements in _candidates(text, start, fault, arities)
         for byte in replacements
-        if byte != text[at] and _is_valid_with(text, start, arities, at, byte)
+        if byte != text[offset] and _is_valid_with(text, start, arities, offset, byte)
     ]
     if len(fixes) != 1:
         return None
-    at, right = fixes[0]
-    wrong, text[at] = text[at], right
-    return Correction(at, wrong, right)
+    offset, new_byte = fixes[0]
+    old_byte, text[offset] = text[offset], new_byte
+    return Correction(offset, old_byte, new_byte)
 
 
 def _candidates(
@@ -63,43 +63,45 @@ def _candidates(
     offsets = {fault, fault - 1}
     if count is not None:
         offsets.update(range(*count.span(1)))
-        at, name = count.end(), None
+        offset, name = count.end(), None
         last = count
         for _ in range(int(count[1])):
-            length = resp.LENGTH.match(text, at)
+            length = resp.LENGTH.match(text, offset)
             if length is None:
                 break
-            last, at = length, length.end() + int(length[1]) + len(resp.CRLF)
-            name = name or (length.end(), at - len(resp.CRLF))
-            if text[at - len(resp.CRLF) : at] != resp.CRLF:
+            last, offset = length, length.end() + int(length[1]) + len(resp.CRLF)
+            name = name or (length.end(), offset - len(resp.CRLF))
+            if text[offset - len(resp.CRLF) : offset] != resp.CRLF:
                 break
         offsets.update(range(*last.span(1)))
         if name is not None and name[1] - name[0] < resp.SHORT_ARGUMENT:
             yield from _name_candidates(name[0], text[slice(*name)].upper(), arities)
-    yield from ((at, _FRAMING_BYTES) for at in sorted(offsets) if start <= at < len(text))
+    yield from (
+        (offset, _FRAMING_BYTES) for offset in sorted(offsets) if start <= offset < len(text)
+    )
 
 
 def _name_candidates(
-    at: int, name: bytes, arities: Mapping[bytes, int]
+    offset: int, name: bytes, arities: Mapping[bytes, int]
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the offset and letter for each known name that differs from `name` in one byte."""
     if name in arities:
         return
-    for known in arities:
-        if len(known) == len(name):
-            differing = [index for index in range(len(name)) if known[index] != name[index]]
+    for known_name in arities:
+        if len(known_name) == len(name):
+            differing = [index for index in range(len(name)) if known_name[index] != name[index]]
             if len(differing) == 1:
                 index = differing[0]
-                yield at + index, known[index : index + 1]
+                yield offset + index, known_name[index : index + 1]
 
 
 def _is_valid_with(
-    text: mmap.mmap, start: int, arities: Mapping[bytes, int], at: int, byte: int
+    text: mmap.mmap, start: int, arities: Mapping[bytes, int], offset: int, byte: int
 ) -> bool:
     """Return whether the command at `start` would be valid after replacing one byte."""
-    original, text[at] = text[at], byte
+    original, text[offset] = text[offset], byte
     is_valid = _is_valid(text, start, arities)
-    text[at] = original
+    text[offset] = original
     return is_valid
 
 
@@ -108,16 +110,16 @@ def _is_valid(text: mmap.mmap, start: int, arities: Mapping[bytes, int]) -> bool
     count = resp.COUNT.match(text, start)
     if count is None:
         return False
-    at, name = count.end(), b""
+    offset, name = count.end(), b""
     for _ in range(int(count[1])):
-        length = resp.LENGTH.match(text, at)
+        length = resp.LENGTH.match(text, offset)
         if length is None:
             return False
-        at = length.end() + int(length[1])
-        if text[at : at + len(resp.CRLF)] != resp.CRLF:
+        offset = length.end() + int(length[1])
+        if text[offset : offset + len(resp.CRLF)] != resp.CRLF:
             return False
-        name = name or text[length.end() : at].upper()
-        at += len(resp.CRLF)
+        name = name or text[length.end() : offset].upper()
+        offset += len(resp.CRLF)
     arity = arities.get(name, 0)
     matches_arity = int(count[1]) == arity or int(count[1]) >= -arity > 0
-    return matches_arity and _NEXT.match(text, at) is not None
+    return matches_arity and _NEXT.match(text, offset) is not None

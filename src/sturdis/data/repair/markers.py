@@ -72,11 +72,11 @@ def unrecorded_copy(folder: Path) -> Path | None:
     gives the last increment a higher sequence number, so the numbers show whether a repair was
     interrupted before its change, or undone.
     """
-    copies, undone = _copies(folder, "before-repair"), _copies(folder, "before-undo")
-    if not copies or (undone and max(undone) >= max(copies)):
+    repair_backups, undo_backups = _copies(folder, "before-repair"), _copies(folder, "before-undo")
+    if not repair_backups or (undo_backups and max(undo_backups) >= max(repair_backups)):
         return None
-    copy = copies[max(copies)]
-    return copy if 0 <= _highest_number(copy) < _highest_number(folder) else None
+    backup = repair_backups[max(repair_backups)]
+    return backup if 0 <= _highest_number(backup) < _highest_number(folder) else None
 
 
 def _copies(folder: Path, label: str) -> dict[str, Path]:

@@ -63,32 +63,32 @@ class Pieces:
         self._bounds = array("Q")
         """Flattened triples of (range start, range end, end offset of the new bytes that follow).
         """
-        self._written = bytearray()
+        self._new_bytes = bytearray()
 
-    def keep(self, start: int, end: int) -> None:
+    def append_range(self, start: int, end: int) -> None:
         """Append a range of the original file."""
         bounds = self._bounds
         previous_written_end = bounds[-4] if len(bounds) > 3 else 0  # noqa: PLR2004  two triples
         if bounds and bounds[-2] == start and bounds[-1] == previous_written_end:
             bounds[-2] = end
         elif end > start:
-            bounds.extend((start, end, len(self._written)))
+            bounds.extend((start, end, len(self._new_bytes)))
 
     def write(self, text: bytes) -> None:
         """Append new bytes."""
         if not self._bounds:
             self._bounds.extend((0, 0, 0))
-        self._written += text
-        self._bounds[-1] = len(self._written)
+        self._new_bytes += text
+        self._bounds[-1] = len(self._new_bytes)
 
     @property
-    def kept(self) -> int:
+    def kept_bytes(self) -> int:
         """The number of bytes kept from the original."""
         return sum(self._bounds[1::3]) - sum(self._bounds[::3])
 
-    def is_all(self, size: int) -> bool:
+    def is_unchanged(self, size: int) -> bool:
         """Return whether the pieces are exactly the original file of `size` bytes."""
-        return not self._written and self.kept == size
+        return not self._new_bytes and self.kept_bytes == size
 
     def __iter__(self) -> Iterator[Span | bytes]:
         """Yield the original's ranges and the new bytes, in file order."""
@@ -98,7 +98,7 @@ class Pieces:
             if end > start:
                 yield Span(start, end)
             if written_end > written_start:
-                yield bytes(self._written[written_start:written_end])
+                yield bytes(self._new_bytes[written_start:written_end])
             written_start = written_end
 
 
@@ -121,9 +121,9 @@ class MendedFile:
     @property
     def changed(self) -> bool:
         """Whether the content differs from the original."""
-        return bool(self.corrections) or not self.pieces.is_all(self.size)
+        return bool(self.corrections) or not self.pieces.is_unchanged(self.size)
 
-    def chunks(self, text: bytes) -> Iterator[bytes]:
+    def iter_chunks(self, text: bytes) -> Iterator[bytes]:
         """Yield the repaired commands, given the damaged file."""
         for piece in self.pieces:
             if isinstance(piece, bytes):
@@ -184,9 +184,9 @@ LONGEST_BASE = 512
 def queues_in(text: bytes, start: int = 0) -> Iterator[bytes]:
     """Yield the queue's key prefix for each `events`, `marker` or `stalled-check` key in a file."""
     for end in _QUEUE_KEY_SUFFIX.finditer(text, start):
-        begin = text.rfind(b"\r\n", max(0, end.start() - LONGEST_BASE), end.start())
-        if begin >= 0:
-            yield text[begin + 2 : end.start()]
+        line_start = text.rfind(b"\r\n", max(0, end.start() - LONGEST_BASE), end.start())
+        if line_start >= 0:
+            yield text[line_start + 2 : end.start()]
 
 
 MOST_ASKED = 100_000
@@ -210,16 +210,16 @@ def mend(
         regions.part(file.text, arities, file.start, correcting=file.correcting)
         for file in increments
     ]
-    mender = _Mender(deep=deep)
+    repairer = _Mender(deep=deep)
     if (
         deep
         or any(file.gaps for file in all_regions)
         or any(file.lost_before for file in increments)
     ):
-        mender.index_files(increments, all_regions)
+        repairer.index_files(increments, all_regions)
     for increment, file_regions in zip(increments, all_regions, strict=True):
-        mender.file(increment, file_regions)
-    return mender.mending
+        repairer.repair_file(increment, file_regions)
+    return repairer.mending
 
 
 class _Mender:
@@ -239,21 +239,21 @@ class _Mender:
             self._queues.update(queues_in(file.text, file.start))
         selected_dbs = set[int]().union(*(selected(file.text) for file in increments))
         self.mending.databases = Databases(selected_dbs)
-        if self.mending.databases.only is not None:
+        if self.mending.databases.single_db is not None:
             return
         for increment, file_regions in zip(increments, all_regions, strict=True):
-            self._learn_databases(increment, file_regions)
+            self._index_databases(increment, file_regions)
 
-    def _learn_databases(self, increment: Increment, file_regions: Regions) -> None:
+    def _index_databases(self, increment: Increment, file_regions: Regions) -> None:
         for span in file_regions.kept:
             db = 0 if span is file_regions.kept[0] else None
             for unit in units(increment.text, span.start, span.end):
                 for command in unit.commands:
                     db = _db_after_command(command.words, db)
                     if db is not None and len(command.words) > 1:
-                        self.mending.databases.learn(command.words[1], db)
+                        self.mending.databases.record_key(command.words[1], db)
 
-    def file(self, increment: Increment, file_regions: Regions) -> None:
+    def repair_file(self, increment: Increment, file_regions: Regions) -> None:
         """Determine which parts of a file to keep."""
         writer = _Writer(self, increment)
         self._after_loss = self._after_loss or increment.lost_before
@@ -262,9 +262,9 @@ class _Mender:
             if not is_first:
                 self._after_loss = True
             if self._after_loss:
-                writer.walk(span, 0 if is_first else None, find_repeats=self._deep)
+                writer.process_region(span, 0 if is_first else None, find_repeats=self._deep)
             else:
-                writer.pieces.keep(span.start, span.end)
+                writer.pieces.append_range(span.start, span.end)
             self.mending.lost.extend(
                 bytes(increment.text[gap.start : min(gap.end, gap.start + GAP_BYTES)])
                 for gap in file_regions.gaps
@@ -300,15 +300,15 @@ class _Mender:
 class _Writer:
     """Assembles the repaired content of a file."""
 
-    def __init__(self, mender: _Mender, increment: Increment) -> None:
-        self._mender = mender
+    def __init__(self, repairer: _Mender, increment: Increment) -> None:
+        self._repairer = repairer
         self._increment = increment
         self.pieces = Pieces()
         self.units = 0
 
-    def walk(self, span: Span, db: int | None, *, find_repeats: bool) -> None:
+    def process_region(self, span: Span, db: int | None, *, find_repeats: bool) -> None:
         """Process the commands in an intact region, inferring their database if `db` is None."""
-        text, at = self._increment.text, span.start
+        text, offset = self._increment.text, span.start
         ranges = regions.repeats(text, span.start, span.end) if find_repeats else ()
         repeats = [Span(*bounds) for bounds in ranges]
         if db is None:
@@ -319,63 +319,65 @@ class _Writer:
             while repeats and repeats[0].end <= unit.start:
                 repeats.pop(0)
             if repeats and repeats[0].start <= unit.start:
-                self._mender.mending.duplicates += 1
-                self.pieces.keep(at, unit.start)
-                at = unit.end
+                self._repairer.mending.duplicates += 1
+                self.pieces.append_range(offset, unit.start)
+                offset = unit.end
                 continue
-            for start, end, replacement in self._edits(unit, db):
-                self.pieces.keep(at, start)
+            for start, end, replacement in self._iter_edits(unit, db):
+                self.pieces.append_range(offset, start)
                 self.pieces.write(replacement)
-                at = end
+                offset = end
             db = _db_after_unit(unit, db)
-        self.pieces.keep(at, span.end)
+        self.pieces.append_range(offset, span.end)
 
     def _infer_database(self, span: Span) -> int | None:
         """Infer the database for the commands between a damaged range and the next SELECT."""
         keys: list[bytes] = []
-        following = None
+        next_db = None
         for unit in units(self._increment.text, span.start, span.end):
             for command in unit.commands:
-                if (following := _db_after_command(command.words, None)) is not None:
+                if (next_db := _db_after_command(command.words, None)) is not None:
                     break
                 if command.name != b"SELECT":
                     keys.append(command.words[1] if len(command.words) > 1 else b"")
-            if following is not None or len(keys) > MOST_NOTES:
+            if next_db is not None or len(keys) > MOST_NOTES:
                 break
-        return self._mender.mending.databases.infer(keys, following) if keys else 0
+        return self._repairer.mending.databases.infer(keys, next_db) if keys else 0
 
-    def _edits(self, unit: Unit, db: int | None) -> Iterator[tuple[int, int, bytes]]:
+    def _iter_edits(self, unit: Unit, db: int | None) -> Iterator[tuple[int, int, bytes]]:
         """Yield (start, end, replacement) edits for a command or transaction."""
         if db is None and unit.commands and unit.commands[0].name != b"SELECT":
-            self._note(unit, 0, "its database is unknown, because the SELECT command was lost")
+            self._record_dropped_command(
+                unit, 0, "its database is unknown, because the SELECT command was lost"
+            )
             yield unit.start, unit.end, _last_select(unit)
             return
         self.units += 1
-        kept: list[Words] = []
+        kept_commands: list[Words] = []
         edits: list[tuple[int, int, bytes]] = []
         commands = [command.words for command in unit.commands]
-        for number, (start, end, words, name) in enumerate(unit.commands):
+        for number, (start, end, args, name) in enumerate(unit.commands):
             replacement = (
-                self._replacement(unit, number, commands) if name in _POPS | _EDITS else None
+                self._rewrite_command(unit, number, commands) if name in _POPS | _EDITS else None
             )
             if replacement is None:
-                kept.append(words)
+                kept_commands.append(args)
                 continue
-            kept.extend(replacement)
-            edits.append((start, end, b"".join(written(*new_words) for new_words in replacement)))
-        self._record_job_states(db or 0, kept)
-        yield from edits if kept else ((unit.start, unit.end, b""),)
+            kept_commands.extend(replacement)
+            edits.append((start, end, b"".join(written(*new_args) for new_args in replacement)))
+        self._record_job_states(db or 0, kept_commands)
+        yield from edits if kept_commands else ((unit.start, unit.end, b""),)
 
-    def _replacement(
+    def _rewrite_command(
         self, unit: Unit, number: int, commands: Sequence[Words]
     ) -> tuple[Words, ...] | None:
         """Return a command's replacements, an empty tuple to drop it, or None to keep it."""
-        words = commands[number]
-        is_queue = self._mender.is_queue(job_states.split(words[1])[0])
-        if is_queue and job_states.is_blind(words):
-            replacement = job_states.explicit(words, commands)
+        args = commands[number]
+        is_queue = self._repairer.is_queue(job_states.split(args[1])[0])
+        if is_queue and job_states.is_blind(args):
+            replacement = job_states.explicit(args, commands)
             if replacement is None:
-                self._note(
+                self._record_dropped_command(
                     unit,
                     number,
                     (
@@ -384,42 +386,42 @@ class _Writer:
                     ),
                 )
                 return ()
-            self._mender.mending.explicit += 1
+            self._repairer.mending.explicit += 1
             return replacement
-        if words[0].upper() in _EDITS and self._depends_on_lost(words, is_queue=is_queue):
-            self._note(unit, number, "its result depends on lost data")
+        if args[0].upper() in _EDITS and self._depends_on_lost_data(args, is_queue=is_queue):
+            self._record_dropped_command(unit, number, "its result depends on lost data")
             return ()
         return None
 
-    def _depends_on_lost(self, words: Words, *, is_queue: bool) -> bool:
+    def _depends_on_lost_data(self, args: Words, *, is_queue: bool) -> bool:
         """Return whether the command's key appears in the damaged data.
 
         A queue's own keys are exempt, because BullMQ pauses a queue by renaming `wait`.
         """
-        is_state = is_queue and job_states.split(words[1])[1] in job_states.PARTS
-        return not is_state and self._mender.is_in_lost_bytes(words[1])
+        is_state = is_queue and job_states.split(args[1])[1] in job_states.PARTS
+        return not is_state and self._repairer.is_in_lost_bytes(args[1])
 
     def _record_job_states(self, db: int, commands: Sequence[Words]) -> None:
         pending: list[Words] = []
-        last_seen = self._mender.mending.told
-        for words in commands:
-            if words[0].upper() == b"SELECT":
+        last_seen = self._repairer.mending.told
+        for args in commands:
+            if args[0].upper() == b"SELECT":
                 last_seen.update(job_states.told(db, pending))
-                db, pending = _db_after_command(words, db) or 0, []
+                db, pending = _db_after_command(args, db) or 0, []
             else:
-                pending.append(words)
+                pending.append(args)
         last_seen.update(job_states.told(db, pending))
 
-    def _note(self, unit: Unit, number: int, why: str) -> None:
+    def _record_dropped_command(self, unit: Unit, number: int, why: str) -> None:
         command = unit.commands[number]
-        shown = b" ".join(word[:60] for word in command.words[:4]).decode(errors="replace")
-        self._mender.mending.note(Note(self._increment.name, command.start, shown, why))
+        preview = b" ".join(arg[:60] for arg in command.words[:4]).decode(errors="replace")
+        self._repairer.mending.note(Note(self._increment.name, command.start, preview, why))
 
 
-def _db_after_command(words: Words, db: int | None) -> int | None:
+def _db_after_command(args: Words, db: int | None) -> int | None:
     """Return the selected database after a command; servers ignore an invalid SELECT."""
-    if words[0].upper() == b"SELECT" and len(words) > 1 and words[1].isdigit():
-        return int(words[1])
+    if args[0].upper() == b"SELECT" and len(args) > 1 and args[1].isdigit():
+        return int(args[1])
     return db
 
 

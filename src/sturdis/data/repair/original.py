@@ -63,10 +63,10 @@ def rebuild(name: str, folder: RepairFolder, proven: ProvenPlan, scratch: Scratc
     Raises:
         DataError: `data.no_room`.
     """
-    entries = proven.manifest.loaded
+    entries = proven.manifest.active_files
     if not entries:
         return None
-    parts = [proven.new.get(entry.name, folder.file(entry.name)) for entry in entries]
+    parts = [proven.new.get(entry.name, folder.get_file_path(entry.name)) for entry in entries]
     old_format, new_format = (_format(path) for path in (folder.path / name, parts[0]))
     if (name == guard.SNAPSHOT and new_format is None) or (
         new_format and old_format and new_format != old_format
@@ -82,21 +82,21 @@ def rebuild(name: str, folder: RepairFolder, proven: ProvenPlan, scratch: Scratc
                 {entries[0].name: lambda: chain.from_iterable(map(chunks, parts))},
             )
         else:
-            loaded = scratch.folder(
+            temp_folder = scratch.folder(
                 proven.manifest,
                 {file.name: part for file, part in zip(entries, parts, strict=True)},
             )
-            with loaded.loaded() as server:
-                changed = _read_changed(server.link, proven.plan.resolutions)
-            content = {entries[0].name: lambda: _snapshot(parts[0], changed)}
+            with temp_folder.run_server() as server:
+                changed_records = _read_changed(server.link, proven.plan.resolutions)
+            content = {entries[0].name: lambda: _snapshot(parts[0], changed_records)}
             rebuilt = scratch.folder(Manifest(entries[:1]), content)
         # The server appends to a separate incremental file, so the tested file is unchanged.
-        with rebuilt.loaded() as server:
-            counts = server.survey().counts(), server.keys()
+        with rebuilt.run_server() as server:
+            counts = server.scan_queues().count_jobs(), server.keys()
     except EndedError:
         return None
     matches_plan = counts == (proven.plan.after, proven.plan.keys_after)
-    return rebuilt.file(entries[0].name) if matches_plan else None
+    return rebuilt.get_path(entries[0].name) if matches_plan else None
 
 
 def _format(path: Path) -> servers.Format | None:
@@ -110,36 +110,36 @@ Changed = dict[tuple[int, bytes], bytes]
 
 def _read_changed(link: Link, resolutions: Sequence[Resolution]) -> Changed:
     """Read the keys that the repair's commands have changed."""
-    changed: Changed = {}
+    changed_records: Changed = {}
     for db, key in dict.fromkeys((fix.db, fix.words[1]) for fix in resolutions):
         kind = text(ask(link, (("SELECT", db), ("TYPE", key)))[1])
-        changed[db, key] = b""
+        changed_records[db, key] = b""
         if kind in READS:
-            command, *words = READS[kind]
-            (items,) = ask(link, ((command, key, *words),), measure=False)
-            changed[db, key] = writer.plain_record(kind, key, strings(items))
-    return changed
+            command, *args = READS[kind]
+            (items,) = ask(link, ((command, key, *args),), measure=False)
+            changed_records[db, key] = writer.plain_record(kind, key, strings(items))
+    return changed_records
 
 
-def _snapshot(base: Path, changed: Changed) -> Iterator[bytes]:
+def _snapshot(base: Path, changed_records: Changed) -> Iterator[bytes]:
     """Yield the repaired RDB in chunks, replacing the records of changed keys."""
-    if not changed:
+    if not changed_records:
         yield from chunks(base)
         return
     with base.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         salvaged = salvage.salvage(data)
-        outdated = {
+        stale_offsets = {
             record.start
             for run in salvaged.runs
             for record in databases.keys(data, run)
-            if (run.database, record.key) in changed
+            if (run.database, record.key) in changed_records
         }
-        runs, _dropped = databases.without(data, salvaged.runs, outdated)
-        added: dict[int, list[bytes]] = {}
-        for (db, _key), record in changed.items():
+        runs, _dropped = databases.without(data, salvaged.runs, stale_offsets)
+        new_records: dict[int, list[bytes]] = {}
+        for (db, _key), record in changed_records.items():
             if record:
-                added.setdefault(db, []).append(record)
-        yield from writer.write(data, replace(salvaged, runs=tuple(runs)), added)
+                new_records.setdefault(db, []).append(record)
+        yield from writer.write(data, replace(salvaged, runs=tuple(runs)), new_records)
 
 
 def put_back(backup: Path, folder: Path) -> None:

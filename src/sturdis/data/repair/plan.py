@@ -188,7 +188,7 @@ class Draft:
         return tuple(name for name, old in self.former.items() if name != old)
 
     @property
-    def is_whole(self) -> bool:
+    def is_intact(self) -> bool:
         """Whether the folder needs no repair."""
         return not self.parts.files.problem and self.base.is_whole and not self.mending.damaged
 
@@ -197,10 +197,10 @@ class Draft:
         """Whether no write is lost, even if some bytes had to be corrected."""
         files = self.parts.files
         is_certain = not files.gap_before and not files.undecided and not self.mending.duplicates
-        return is_certain and not self.base.lacks_records and not self.lost
+        return is_certain and not self.base.lacks_records and not self.lost_bytes
 
     @property
-    def may_be_read_over(self) -> bool:
+    def may_load_unmodified(self) -> bool:
         """Whether a server may load the files as they are, and lose nothing.
 
         Servers ignore whatever follows the number in a count or length line.
@@ -210,7 +210,7 @@ class Draft:
         return can_start_loading and GapKind.CORRUPT in kinds and GapKind.DUPLICATE not in kinds
 
     @property
-    def lost(self) -> int:
+    def lost_bytes(self) -> int:
         """The number of bytes that cannot be read."""
         salvaged = self.snapshot.found if self.snapshot else None
         losses = salvaged.losses if salvaged else ()
@@ -228,47 +228,49 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
     """
     files = _ensure_increment(parts.files)
     texts = list(_increments(files, parts))
-    mended = mending.mend(texts, arities, deep=deep)
+    repaired_files = mending.mend(texts, arities, deep=deep)
     snapshot = parts.snapshot
-    changed = {to_bytes(file.name) for file in mended.files if file.changed}
+    changed = {to_bytes(file.name) for file in repaired_files.files if file.changed}
     rdbs: set[bytes] = set()
     if snapshot is not None and files.base is not None:
         rdbs.add(files.base.name)
-        snapshot = _settled(parts.texts[files.base.name], snapshot, parts, mended)
+        snapshot = _settled(parts.texts[files.base.name], snapshot, parts, repaired_files)
         if snapshot.state is not BaseState.WHOLE:
             changed.add(files.base.name)
     elif _is_misnamed(files.base):
-        changed.add(to_bytes(mended.files[0].name))
-    taken = {*parts.texts, *(entry.name for entry in files.loaded)}
-    entries = filesets.renamed(files, changed | {files.increments[-1].name}, taken, rdbs)
+        changed.add(to_bytes(repaired_files.files[0].name))
+    used_names = {*parts.texts, *(entry.name for entry in files.loaded)}
+    entries = filesets.renamed(files, changed | {files.increments[-1].name}, used_names, rdbs)
     contents: dict[bytes, Chunks | bytes] = {}
-    for file, text in zip(mended.files, texts, strict=True):
+    for file, text in zip(repaired_files.files, texts, strict=True):
         name = to_bytes(file.name)
         head = snapshot if name in rdbs else None
-        stays = name not in changed and name in parts.texts
-        content = name if stays else functools.partial(_chunks, head, file, text.text)
+        is_unchanged = name not in changed and name in parts.texts
+        content = name if is_unchanged else functools.partial(_chunks, head, file, text.text)
         contents[entries[name].name] = content
-    former = {entry.name: old for old, entry in entries.items()}
-    base = _base_state(files, snapshot, mended)
+    old_names = {entry.name: old for old, entry in entries.items()}
+    base = _base_state(files, snapshot, repaired_files)
     manifest = Manifest(tuple(entries.values()))
-    return Draft(parts, base, snapshot, mended, manifest, contents, former)
+    return Draft(parts, base, snapshot, repaired_files, manifest, contents, old_names)
 
 
-def _settled(base: bytes, snapshot: Snapshot, parts: FolderParts, mended: MendedFiles) -> Snapshot:
+def _settled(
+    base: bytes, snapshot: Snapshot, parts: FolderParts, repaired_files: MendedFiles
+) -> Snapshot:
     """Use the incremental files to infer the database of ambiguous keys in the base file."""
     if snapshot.found is None or not snapshot.found.doubtful:
         return snapshot
     increments = Readable()
-    for file in mended.files:
+    for file in repaired_files.files:
         increments.read(parts.texts.get(to_bytes(file.name), b""), file.kept)
     evidence = Evidence(increments.keys, parts.database)
-    return snapshots.settled(base, snapshot, mended.databases.seen, evidence=evidence)
+    return snapshots.settled(base, snapshot, repaired_files.databases.seen, evidence=evidence)
 
 
 def _chunks(head: Snapshot | None, file: mending.MendedFile, text: bytes) -> Iterator[bytes]:
     if head is not None:
-        yield from head.chunks(text)
-    yield from file.chunks(text)
+        yield from head.iter_chunks(text)
+    yield from file.iter_chunks(text)
 
 
 def _increments(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
@@ -286,13 +288,15 @@ def _increments(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
         yield Increment(to_text(entry.name), text, follows_loss, correcting=parts.correcting)
 
 
-def _base_state(files: FileSet, snapshot: Snapshot | None, mended: MendedFiles) -> BaseState:
+def _base_state(
+    files: FileSet, snapshot: Snapshot | None, repaired_files: MendedFiles
+) -> BaseState:
     if files.base is None:
         return BaseState.LOST if files.base_lost else BaseState.NONE
     if snapshot is not None and snapshot.state is not BaseState.WHOLE:
         return snapshot.state
-    is_mended = mended.files[0].changed or (snapshot is None and _is_misnamed(files.base))
-    return BaseState.MENDED if is_mended else BaseState.WHOLE
+    is_repaired = repaired_files.files[0].changed or (snapshot is None and _is_misnamed(files.base))
+    return BaseState.MENDED if is_repaired else BaseState.WHOLE
 
 
 def _is_misnamed(base: ManifestEntry | None) -> bool:
@@ -319,8 +323,8 @@ def safe_cut(draft: Draft) -> tuple[Manifest, Mapping[bytes, Chunks | bytes]] | 
         name = to_bytes(file.name)
         contents[name] = name
         if file.gaps:
-            beginning = Span(0, file.gaps[0].start)
-            contents[name] = functools.partial(regions.slices, texts[name], beginning)
+            intact_prefix = Span(0, file.gaps[0].start)
+            contents[name] = functools.partial(regions.slices, texts[name], intact_prefix)
             break
     entries = tuple(entry for entry in files.loaded if entry.name in contents)
     return Manifest(entries), contents
@@ -330,11 +334,17 @@ def file_plans(draft: Draft, sizes: Mapping[bytes, int]) -> Iterator[FilePlan]:
     """Yield a plan for each file, given the sizes of the new files in bytes."""
     new = {old: name for name, old in draft.former.items()}
     for file in draft.mending.files:
-        becomes = new[to_bytes(file.name)]
-        kept = file.pieces.kept
-        added = max(0, sizes.get(becomes, kept) - kept)
+        new_name = new[to_bytes(file.name)]
+        kept_bytes = file.pieces.kept_bytes
+        added_bytes = max(0, sizes.get(new_name, kept_bytes) - kept_bytes)
         yield FilePlan(
-            file.name, to_text(becomes), file.gaps, kept, file.units, added, len(file.corrections)
+            file.name,
+            to_text(new_name),
+            file.gaps,
+            kept_bytes,
+            file.units,
+            added_bytes,
+            len(file.corrections),
         )
 
 
@@ -347,8 +357,8 @@ def but_torn_ends(draft: Draft) -> Mapping[bytes, Chunks | bytes]:
         last = file.gaps[-1] if file.gaps else None
         is_torn = last and last.end == len(text) and last.kind is not GapKind.CORRUPT
         end = last.start if last and is_torn else len(text)
-        whole = functools.partial(regions.slices, text, Span(0, end))
-        contents[name] = whole if file.changed else name
+        read_intact = functools.partial(regions.slices, text, Span(0, end))
+        contents[name] = read_intact if file.changed else name
     return contents
 
 
@@ -404,8 +414,10 @@ def losses(
         by_queue.setdefault((db, base), set()).add(part)
     lost: dict[str, int] = {}
     for queue in now.queues:
-        placed = set().union(*queue.states.values()) - {b""}
-        lost_ids = {job for job in placed if job not in queue.hashes or job in queue.without_data}
+        listed_ids = set().union(*queue.states.values()) - {b""}
+        lost_ids = {
+            job for job in listed_ids if job not in queue.hashes or job in queue.without_data
+        }
         in_lost_bytes = named.get(queue.base, set())
         in_lost_keys = by_queue.get((queue.db, queue.base), set())
         for job in (in_lost_bytes | in_lost_keys) - {*queue.hashes, *job_states.PARTS}:
@@ -415,13 +427,15 @@ def losses(
         count = sum(not queue.is_marker(job) for job in lost_ids)
         if count:
             lost[job_states.key_name(queue.db, queue.base)] = count
-    names = tuple(job_states.key_name(*place) for place in itertools.islice(lost_keys, NAMES))
+    names = tuple(job_states.key_name(*db_key) for db_key in itertools.islice(lost_keys, NAMES))
     if draft.snapshot is None or salvaged is None:
         return Losses(lost)
     base_file = draft.parts.files.base
     text = draft.parts.texts[base_file.name] if base_file else b""
     unplaced = tuple(_unplaced_keys(text, stretch) for stretch in salvaged.unplaced)
-    return Losses(lost, draft.snapshot.missing, names, salvaged.possible_fields, unplaced)
+    return Losses(
+        lost, draft.snapshot.missing_key_counts, names, salvaged.possible_fields, unplaced
+    )
 
 
 def _unplaced_keys(base: bytes, stretch: Stretch) -> UnplacedKeys:

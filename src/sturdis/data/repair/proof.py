@@ -79,14 +79,14 @@ class Planner:
         self._folder = folder
         self._contents = contents
         self._scratch = scratch
-        self._arities = units.KNOWN | scratch.commands()
+        self._arities = units.KNOWN | scratch.read_command_arities()
         self._progress = tell
         self._snapshots: dict[bytes, snapshots.Snapshot] = {}
         self._corrections: dict[bytes, tuple[frames.Correction, ...]] = {}
         """The corrected bytes of each file."""
-        self._newer: dict[bytes, str] = {}
+        self._newer_format_cache: dict[bytes, str] = {}
         """The cached result of `checksum.find_newer` for each base."""
-        self._refused: tuple[str, ...] = ()
+        self._rejected_commands: tuple[str, ...] = ()
         """The server's log messages about commands that it rejected in the last draft."""
 
     def plan(self) -> ProvenPlan:
@@ -96,42 +96,44 @@ class Planner:
             DataError: `data.not_proven`, `data.newer_server` or `data.no_room`.
         """
         self._report_step("reading the files")
-        refusals: list[DataError] = []
-        doubtful: ProvenPlan | None = None
-        for draft in self._drafts():
+        failures: list[DataError] = []
+        fallback_plan: ProvenPlan | None = None
+        for draft in self._iter_drafts():
             try:
-                proven = self._prove_best_variant(draft)
+                verified_plan = self._verify_best_variant(draft)
             except DataError as error:
                 if error.code != "data.not_proven":
                     raise
-                refusals.append(error)
+                failures.append(error)
                 continue
-            if not (proven.plan.signs and draft.parts.files.undecided):
-                return proven
-            doubtful = doubtful or proven
-        if doubtful is not None:
-            return doubtful
-        raise refusals[0]
+            if not (verified_plan.plan.signs and draft.parts.files.undecided):
+                return verified_plan
+            fallback_plan = fallback_plan or verified_plan
+        if fallback_plan is not None:
+            return fallback_plan
+        raise failures[0]
 
-    def _drafts(self) -> Iterator[Draft]:
+    def _iter_drafts(self) -> Iterator[Draft]:
         """Yield a draft for each of the best-ranked file sets, best first."""
-        readings = self._contents.readings
-        first = readings[0]
-        tied = [reading for reading in readings if reading.rank == first.rank][:ALIKE]
-        drafts = [self._draft(first)]
-        while drafts[-1].lost and len(drafts) < len(tied):
-            drafts.append(self._draft(tied[len(drafts)]))
-        yield from sorted(drafts, key=lambda draft: draft.lost)
+        file_sets = self._contents.readings
+        first = file_sets[0]
+        tied = [file_set for file_set in file_sets if file_set.rank == first.rank][:ALIKE]
+        drafts = [self._build_draft(first)]
+        while drafts[-1].lost_bytes and len(drafts) < len(tied):
+            drafts.append(self._build_draft(tied[len(drafts)]))
+        yield from sorted(drafts, key=lambda draft: draft.lost_bytes)
         tried = [draft.parts.files for draft in drafts]
-        others = (reading for reading in readings if reading not in tried)
-        yield from (self._draft(other) for other in others if other.rank[:-1] == first.rank[:-1])
+        others = (file_set for file_set in file_sets if file_set not in tried)
+        yield from (
+            self._build_draft(other) for other in others if other.rank[:-1] == first.rank[:-1]
+        )
         verdict = self._contents.verdicts.get(first.base.name) if first.base else None
         if first.base and verdict and verdict.checksum is Checksum.ABSENT:
             text = self._contents.texts[first.base.name]
             self._snapshots[first.base.name] = snapshots.take_apart(text)
-            yield self._draft(first)
+            yield self._build_draft(first)
 
-    def _prove_best_variant(self, draft: Draft) -> ProvenPlan:
+    def _verify_best_variant(self, draft: Draft) -> ProvenPlan:
         """Verify a candidate repair, retrying without byte corrections if it looks wrong.
 
         A truncated command can look like one with a wrong argument count.
@@ -140,27 +142,27 @@ class Planner:
             DataError: `data.not_proven` or `data.no_room`.
         """
         if not any(file.corrections for file in draft.mending.files):
-            return self._prove_draft(draft)
+            return self._verify_draft(draft)
         corrected: ProvenPlan | DataError
         try:
-            corrected = self._prove_draft(draft)
+            corrected = self._verify_draft(draft)
         except DataError as error:
             if error.code != "data.not_proven":
                 raise
             corrected = error
         if isinstance(corrected, ProvenPlan) and not corrected.plan.signs:
             return corrected
-        uncorrected = self._prove_uncorrected(draft.parts.files)
+        uncorrected = self._verify_uncorrected(draft.parts.files)
         if uncorrected and (isinstance(corrected, DataError) or not uncorrected.plan.signs):
             return uncorrected
         if isinstance(corrected, DataError):
             raise corrected
         return corrected
 
-    def _prove_uncorrected(self, files: FileSet) -> ProvenPlan | None:
+    def _verify_uncorrected(self, files: FileSet) -> ProvenPlan | None:
         """Test the files without byte corrections; None if that fails."""
         try:
-            return self._prove_draft(self._draft(files, correcting=False))
+            return self._verify_draft(self._build_draft(files, correcting=False))
         except DataError:
             return None
         finally:
@@ -172,7 +174,7 @@ class Planner:
             corrections = self._corrections.get(entry.name, ())
             regions.put(self._contents.texts.get(entry.name, b""), corrections, right=right)
 
-    def _draft(self, files: FileSet, *, deep: bool = False, correcting: bool = True) -> Draft:
+    def _build_draft(self, files: FileSet, *, deep: bool = False, correcting: bool = True) -> Draft:
         snapshot = None
         if files.base is not None and files.base.name in self._contents.verdicts:
             name = files.base.name
@@ -193,39 +195,43 @@ class Planner:
                 self._corrections[os.fsencode(file.name)] = file.corrections
         return draft
 
-    def _prove_draft(self, draft: Draft) -> ProvenPlan:
+    def _verify_draft(self, draft: Draft) -> ProvenPlan:
         """Test a draft, and return its plan.
 
         Raises:
             DataError: `data.not_proven` or `data.no_room`.
         """
-        if draft.may_be_read_over and (rewritten := self._plan_rewrite(draft)):
+        if draft.may_load_unmodified and (rewritten := self._plan_rewrite(draft)):
             return rewritten
-        scratch, survey = self._load_draft(draft)
+        scratch, queue_scan = self._load_draft(draft)
         conflicts = [
-            *(f"a job is in two states: {job}" for job in survey.doubled()),
-            *survey.taken(),
+            *(f"a job is in two states: {job}" for job in queue_scan.describe_duplicates()),
+            *queue_scan.describe_id_collisions(),
         ]
-        signs = (*conflicts, *self._refused)
-        if not draft.is_whole:
-            return self._resolve_and_prove(draft, scratch, survey, signs)
-        deep_plan = self._prove_deep(draft, survey, signs) if signs else None
-        return deep_plan or self._proven_plan(draft, scratch, (survey, survey), _Outcome())
+        inconsistencies = (*conflicts, *self._rejected_commands)
+        if not draft.is_intact:
+            return self._resolve_and_verify(draft, scratch, queue_scan, inconsistencies)
+        deep_plan = (
+            self._plan_deep_repair(draft, queue_scan, inconsistencies) if inconsistencies else None
+        )
+        return deep_plan or self._build_verified_plan(
+            draft, scratch, (queue_scan, queue_scan), _Outcome()
+        )
 
     def _plan_rewrite(self, draft: Draft) -> ProvenPlan | None:
         """Plan an AOF rewrite from the unmodified files, or return None if it would lose data."""
         self._report_step("loading the unmodified files")
         files = draft.parts.files
-        scratch = self._scratch_folder(Manifest(files.loaded), repair_plan.but_torn_ends(draft))
+        scratch = self._create_temp_folder(Manifest(files.loaded), repair_plan.but_torn_ends(draft))
         rewritten = self._rewrite(draft, scratch)
         if rewritten is None:
             scratch.remove()
             return None
-        manifest, survey = rewritten
+        manifest, queue_scan = rewritten
         new_entries = filesets.written_anew(files, self._contents.texts)
-        new = {
-            entry.name: scratch.file(old.name)
-            for entry, old in zip(new_entries, manifest.loaded, strict=True)
+        new_files = {
+            entry.name: scratch.get_path(old.name)
+            for entry, old in zip(new_entries, manifest.active_files, strict=True)
         }
         new_names = {
             to_text(old.name): to_text(new_entries[old is not files.base].name)
@@ -236,107 +242,121 @@ class Planner:
             for file in draft.mending.files
             if file.changed
         )
-        plan = self._plan(draft, (self._survey_truncated(draft), survey), _Outcome())
+        plan = self._build_plan(draft, (self._scan_truncated(draft), queue_scan), _Outcome())
         plan = replace(plan, files=tuple(plans), explicit=0, notes=(), unnoted=0, refused=())
-        return ProvenPlan(plan, Manifest(new_entries), new)
+        return ProvenPlan(plan, Manifest(new_entries), new_files)
 
     def _rewrite(self, draft: Draft, scratch: ScratchFolder) -> tuple[Manifest, QueueSurvey] | None:
         """Let a server load and rewrite the files; None if it fails or loses data."""
         try:
-            with scratch.loaded() as server:
-                survey = server.survey()
-                if server.refused() or any(survey.doubled()):
+            with scratch.run_server() as server:
+                queue_scan = server.scan_queues()
+                if server.read_load_errors() or any(queue_scan.describe_duplicates()):
                     return None
-                self._require_readable(draft, server, survey)
+                self._require_readable(draft, server, queue_scan)
                 manifest = server.rewrite()
-            with scratch.loaded() as server:
-                is_same = server.survey().counts() == survey.counts()
+            with scratch.run_server() as server:
+                is_same = server.scan_queues().count_jobs() == queue_scan.count_jobs()
         except (EndedError, DataError):
             return None
-        return (manifest, survey) if manifest and is_same else None
+        return (manifest, queue_scan) if manifest and is_same else None
 
-    def _prove_deep(
-        self, draft: Draft, survey: QueueSurvey, signs: tuple[str, ...]
+    def _plan_deep_repair(
+        self, draft: Draft, queue_scan: QueueSurvey, inconsistencies: tuple[str, ...]
     ) -> ProvenPlan | None:
         """Try to plan a repair for syntactically valid damage, such as duplicated writes."""
         self._report_step("checking each command")
-        deep = self._draft(draft.parts.files, deep=True)
-        if not deep.mending.duplicates and not any(survey.doubled()) and not any(survey.taken()):
+        deep = self._build_draft(draft.parts.files, deep=True)
+        if (
+            not deep.mending.duplicates
+            and not any(queue_scan.describe_duplicates())
+            and not any(queue_scan.describe_id_collisions())
+        ):
             return None
         with suppress_codes("data.not_proven"):
-            return self._resolve_and_prove(deep, *self._load_draft(deep), signs)
+            return self._resolve_and_verify(deep, *self._load_draft(deep), inconsistencies)
         return None
 
-    def _resolve_and_prove(
-        self, draft: Draft, scratch: ScratchFolder, survey: QueueSurvey, signs: tuple[str, ...]
+    def _resolve_and_verify(
+        self,
+        draft: Draft,
+        scratch: ScratchFolder,
+        queue_scan: QueueSurvey,
+        inconsistencies: tuple[str, ...],
     ) -> ProvenPlan:
         """Resolve the job conflicts, and test the result."""
-        before = self._survey_truncated(draft)
+        before = self._scan_truncated(draft)
         last_seen = draft.mending.told
         lost_ids = repair_plan.named_ids(
-            draft.mending.lost, [queue.base for queue in survey.queues]
+            draft.mending.lost, [queue.base for queue in queue_scan.queues]
         )
-        highest = {base: Numbers.of(ids) for base, ids in lost_ids.items()}
-        resolved = Resolved((), ())
-        if signs or not draft.is_complete:
-            resolved = conflicts.resolve(before, survey, last_seen, highest)
-        losses = repair_plan.losses(draft, survey, lost_ids, last_seen)
+        highest_ids = {base: Numbers.from_ids(ids) for base, ids in lost_ids.items()}
+        resolutions = Resolved((), ())
+        if inconsistencies or not draft.is_complete:
+            resolutions = conflicts.resolve(before, queue_scan, last_seen, highest_ids)
+        losses = repair_plan.losses(draft, queue_scan, lost_ids, last_seen)
         try:
-            after = self._prove(draft, scratch, resolved)
+            after = self._verify_after_restart(draft, scratch, resolutions)
         except DataError:
             scratch.remove()  # free disk space for the next candidate
             raise
-        return self._proven_plan(draft, scratch, (before, after), _Outcome(resolved, losses, signs))
+        return self._build_verified_plan(
+            draft, scratch, (before, after), _Outcome(resolutions, losses, inconsistencies)
+        )
 
     def _load_draft(self, draft: Draft) -> tuple[ScratchFolder, QueueSurvey]:
         self._report_step("loading the recovered data")
-        scratch = self._scratch_folder(draft.manifest, draft.contents)
+        scratch = self._create_temp_folder(draft.manifest, draft.contents)
         try:
-            with scratch.loaded() as server:
-                self._refused = server.refused()
-                return scratch, server.survey()
+            with scratch.run_server() as server:
+                self._rejected_commands = server.read_load_errors()
+                return scratch, server.scan_queues()
         except EndedError as error:
             scratch.remove()
-            if (unread := self._newer_part(draft)) and _UNKNOWN_COMMAND not in str(error):
+            if (unread := self._describe_newer_format(draft)) and _UNKNOWN_COMMAND not in str(
+                error
+            ):
                 why = f"{unread}, and {self._scratch.server} cannot load it"
                 raise guard.newer_base(str(self._folder.path), why) from error
             raise self._load_error(str(error)) from error
 
-    def _newer_part(self, draft: Draft) -> str:
+    def _describe_newer_format(self, draft: Draft) -> str:
         """Describe any content of an intact base file that needs a newer server, or return ""."""
         base = draft.parts.files.base
         if base is None or base.name not in self._contents.verdicts:
             return ""
-        if base.name not in self._newer:
+        if base.name not in self._newer_format_cache:
             text, verdict = self._contents.texts[base.name], self._contents.verdicts[base.name]
-            self._newer[base.name] = checksum.find_newer(text, verdict)
-        return self._newer[base.name]
+            self._newer_format_cache[base.name] = checksum.find_newer(text, verdict)
+        return self._newer_format_cache[base.name]
 
-    def _scratch_folder(
+    def _create_temp_folder(
         self, manifest: Manifest, contents: Mapping[bytes, Chunks | bytes]
     ) -> ScratchFolder:
         sources = {
-            name: self._folder.file(content) if isinstance(content, bytes) else content
+            name: self._folder.get_file_path(content) if isinstance(content, bytes) else content
             for name, content in contents.items()
         }
         return self._scratch.folder(manifest, sources)
 
-    def _survey_truncated(self, draft: Draft) -> QueueSurvey | None:
+    def _scan_truncated(self, draft: Draft) -> QueueSurvey | None:
         """Scan the queues after truncating at the first damage, or return None if loading fails."""
-        cut = repair_plan.safe_cut(draft)
-        if cut is None:
+        truncated = repair_plan.safe_cut(draft)
+        if truncated is None:
             return None
         self._report_step("loading the truncated file")
-        scratch = self._scratch_folder(*cut)
+        scratch = self._create_temp_folder(*truncated)
         try:
-            with scratch.loaded() as server:
-                return server.survey()
+            with scratch.run_server() as server:
+                return server.scan_queues()
         except EndedError:
             return None
         finally:
             scratch.remove()
 
-    def _prove(self, draft: Draft, scratch: ScratchFolder, resolved: Resolved) -> QueueSurvey:
+    def _verify_after_restart(
+        self, draft: Draft, scratch: ScratchFolder, resolutions: Resolved
+    ) -> QueueSurvey:
         """Apply the corrections and a test write, then check that the jobs survive a restart.
 
         The result must also contain everything readable in the files. Afterwards the last file of
@@ -344,25 +364,27 @@ class Planner:
         """
         self._report_step("testing the result")
         try:
-            with scratch.loaded() as server:
-                size = server.apply(resolved.commands)
-                after = server.survey()
-                server.mark()
-            with scratch.loaded() as server:
-                has_test_key, reloaded = server.unmark(), server.survey()
-                is_same = has_test_key and reloaded.counts() == after.counts()
+            with scratch.run_server() as server:
+                size = server.apply(resolutions.commands)
+                after = server.scan_queues()
+                server.write_test_key()
+            with scratch.run_server() as server:
+                has_test_key, reloaded = server.delete_test_key(), server.scan_queues()
+                is_same = has_test_key and reloaded.count_jobs() == after.count_jobs()
                 if is_same:
                     self._require_readable(draft, server, reloaded)
         except EndedError as error:
             raise self._load_error(str(error)) from error
-        scratch.cut_last(size)
-        if doubled := next(after.doubled(), None):
-            raise self._load_error(f"a job is still in two states: {doubled}")
+        scratch.truncate_last_file(size)
+        if duplicate_job := next(after.describe_duplicates(), None):
+            raise self._load_error(f"a job is still in two states: {duplicate_job}")
         if not is_same:
             raise self._load_error("the data differs after a test write and a restart")
         return after
 
-    def _require_readable(self, draft: Draft, server: ScratchServer, survey: QueueSurvey) -> None:
+    def _require_readable(
+        self, draft: Draft, server: ScratchServer, queue_scan: QueueSurvey
+    ) -> None:
         """Check that the result contains everything readable in the files.
 
         Raises:
@@ -379,46 +401,46 @@ class Planner:
             if (base and snapshot)
             else ()
         )
-        missing = list(expected.missing(server.existing, records))
-        rerun = list(expected.again(survey))
+        missing = list(expected.find_mismatched_keys(server.filter_existing_keys, records))
+        rerun = list(expected.find_rerun_jobs(queue_scan))
         if not missing and not rerun:
             return
-        counted = readable.by_queue(missing, survey)
+        missing_by_queue = readable.by_queue(missing, queue_scan)
         differences = [
             f"{count:,} {'key' if count == 1 else 'keys'} of {name}"
-            for name, count in counted.items()
+            for name, count in missing_by_queue.items()
         ]
-        shown = ", ".join([*differences, *(f"{job} would run again" for job in rerun)][:3])
+        summary = ", ".join([*differences, *(f"{job} would run again" for job in rerun)][:3])
         raise DataError(
             "data.not_proven",
             (
                 f"repairing {self._folder.path} would not preserve all readable data, so nothing "
                 f"was changed"
             ),
-            why=f"the result differs from the original files: {shown}",
+            why=f"the result differs from the original files: {summary}",
             do="please report this as a bug",
         )
 
-    def _proven_plan(
+    def _build_verified_plan(
         self,
         draft: Draft,
         scratch: ScratchFolder,
-        surveys: tuple[QueueSurvey | None, QueueSurvey],
+        queue_scans: tuple[QueueSurvey | None, QueueSurvey],
         outcome: _Outcome,
     ) -> ProvenPlan:
-        new = {name: scratch.file(name) for name in draft.new}
-        sizes = {name: path.stat().st_size for name, path in new.items()}
-        plan = self._plan(draft, surveys, outcome)
+        new_files = {name: scratch.get_path(name) for name in draft.new}
+        sizes = {name: path.stat().st_size for name, path in new_files.items()}
+        plan = self._build_plan(draft, queue_scans, outcome)
         plan = replace(plan, files=tuple(repair_plan.file_plans(draft, sizes)))
-        return ProvenPlan(plan, draft.manifest, new)
+        return ProvenPlan(plan, draft.manifest, new_files)
 
-    def _plan(
-        self, draft: Draft, surveys: tuple[QueueSurvey | None, QueueSurvey], outcome: _Outcome
+    def _build_plan(
+        self, draft: Draft, queue_scans: tuple[QueueSurvey | None, QueueSurvey], outcome: _Outcome
     ) -> Plan:
         """Return the plan, without its file plans."""
-        before, after = surveys
-        resolved, losses, signs = outcome
-        mending, files = draft.mending, draft.parts.files
+        before, after = queue_scans
+        resolutions, losses, inconsistencies = outcome
+        repaired_files, files = draft.mending, draft.parts.files
         return Plan(
             folder=str(self._folder.path),
             server=str(self._scratch.server),
@@ -426,25 +448,25 @@ class Planner:
             manifest=files.problem,
             base=draft.base,
             files=(),
-            resolutions=resolved.commands,
-            explicit=mending.explicit,
-            duplicates=mending.duplicates,
-            notes=tuple(mending.notes),
-            unnoted=mending.unnoted,
-            undecided=(*files.undecided, *resolved.undecided),
-            signs=signs,
-            refused=self._refused,
-            before=before.counts() if before else {},
-            after=after.counts(),
+            resolutions=resolutions.commands,
+            explicit=repaired_files.explicit,
+            duplicates=repaired_files.duplicates,
+            notes=tuple(repaired_files.notes),
+            unnoted=repaired_files.unnoted,
+            undecided=(*files.undecided, *resolutions.undecided),
+            signs=inconsistencies,
+            refused=self._rejected_commands,
+            before=before.count_jobs() if before else {},
+            after=after.count_jobs(),
             keys_before=before.keys if before else {},
             keys_after=after.keys,
             losses=losses,
             newer=self._folder.newer,
-            unread=self._newer_part(draft),
+            unread=self._describe_newer_format(draft),
         )
 
-    def _report_step(self, doing: str) -> None:
-        self._progress(CopyProgress(doing, 0, 0))
+    def _report_step(self, description: str) -> None:
+        self._progress(CopyProgress(description, 0, 0))
 
     def _load_error(self, why: str) -> DataError:
         why = _last_log_line(why) or "the server exited without an error message"

@@ -83,35 +83,37 @@ class Readable:
                 if db is not None:
                     self.told.update(job_states.told(db, pending))
 
-    def _track(self, db: int | None, name: bytes, words: Words) -> None:
+    def _track(self, db: int | None, name: bytes, args: Words) -> None:
         if name in (b"FLUSHALL", b"FLUSHDB"):
-            emptied = [db] if name == b"FLUSHDB" and db is not None else [*self.keys, *range(1024)]
-            self.flushed.update(emptied)
-            for number in emptied:
+            flushed_dbs = (
+                [db] if name == b"FLUSHDB" and db is not None else [*self.keys, *range(1024)]
+            )
+            self.flushed.update(flushed_dbs)
+            for number in flushed_dbs:
                 self.keys.pop(number, None)
             return
         self.is_certain = self.is_certain and name not in _KEYLESS_WRITES
         if db is None:
-            self.unplaced.update(words[1:])
+            self.unplaced.update(args[1:])
             return
         key_states = self.keys.setdefault(db, {})
         if name in (b"DEL", b"UNLINK"):
-            key_states.update(dict.fromkeys(words[1:], Last.GONE))
-        elif name in _WRITING or (name == b"SET" and not _expires(words)):
-            for key in words[1::2] if name == b"MSET" else words[1:2]:
+            key_states.update(dict.fromkeys(args[1:], Last.GONE))
+        elif name in _WRITING or (name == b"SET" and not _expires(args)):
+            for key in args[1::2] if name == b"MSET" else args[1:2]:
                 is_persistent = (
                     name in (b"SET", b"MSET") or key_states.get(key) is not Last.EXPIRING
                 )
                 key_states[key] = Last.THERE if is_persistent else Last.EXPIRING
         elif name in _EXPIRING or name == b"SET":
-            key_states[words[1]] = Last.EXPIRING
+            key_states[args[1]] = Last.EXPIRING
         elif name in _MANY_KEYS or name not in KNOWN:
-            key_states.update(dict.fromkeys(words[1:], Last.OPEN))
+            key_states.update(dict.fromkeys(args[1:], Last.OPEN))
         else:
             # a command may write to its first key, its second, or the one after STORE
-            key_states.update(dict.fromkeys((*words[1:3], words[-1]), Last.OPEN))
+            key_states.update(dict.fromkeys((*args[1:3], args[-1]), Last.OPEN))
 
-    def missing(
+    def find_mismatched_keys(
         self, existing: Existing, base: Iterable[tuple[int, Record]]
     ) -> Iterator[tuple[int, bytes]]:
         """Yield each key that is wrongly missing, or wrongly present.
@@ -122,22 +124,22 @@ class Readable:
         """
         if not self.is_certain:
             return
-        wrong: set[tuple[int, bytes]] = set()
+        mismatches: set[tuple[int, bytes]] = set()
         for db, key_states in self.keys.items():
-            for last in (Last.THERE, Last.GONE):
-                expected = [key for key, state in key_states.items() if state is last]
-                for at in range(0, len(expected), AT_ONCE):
-                    batch = expected[at : at + AT_ONCE]
+            for expected_state in (Last.THERE, Last.GONE):
+                expected = [key for key, state in key_states.items() if state is expected_state]
+                for offset in range(0, len(expected), AT_ONCE):
+                    batch = expected[offset : offset + AT_ONCE]
                     present = existing(db, batch)
-                    mismatched = present if last is Last.GONE else set(batch) - present
-                    wrong.update((db, key) for key in mismatched if self._is_checkable(key))
-        for db, keys in _base_key_batches(base, self.flushed, wrong):
+                    mismatched = present if expected_state is Last.GONE else set(batch) - present
+                    mismatches.update((db, key) for key in mismatched if self._is_checkable(key))
+        for db, keys in _base_key_batches(base, self.flushed, mismatches):
             base_only = [key for key in keys if key not in self.keys.get(db, {})]
             present = existing(db, base_only) if base_only else frozenset()
-            wrong.update(
+            mismatches.update(
                 (db, key) for key in base_only if key not in present and self._is_checkable(key)
             )
-        yield from sorted(wrong)
+        yield from sorted(mismatches)
 
     def _is_checkable(self, key: bytes) -> bool:
         """Return whether the files alone determine if a key exists.
@@ -149,17 +151,21 @@ class Readable:
             and job_states.split(key)[1] not in job_states.LISTS | job_states.SETS
         )
 
-    def again(self, now: QueueSurvey) -> Iterator[str]:
+    def find_rerun_jobs(self, now: QueueSurvey) -> Iterator[str]:
         """Yield the names of finished or removed jobs that would run again."""
         for queue in now.queues:
-            for job, places in queue.places().items():
-                last = self.told.get(Job(queue.db, queue.base, job))
-                if last is not None and last.state in _FINISHED and places.keys() & PENDING:
+            for job, state_counts in queue.count_occurrences().items():
+                last_seen = self.told.get(Job(queue.db, queue.base, job))
+                if (
+                    last_seen is not None
+                    and last_seen.state in _FINISHED
+                    and state_counts.keys() & PENDING
+                ):
                     yield job_states.key_name(queue.db, queue.base + b":" + job)
 
 
-def _expires(words: Words) -> bool:
-    return any(word.upper() in _EXPIRY for word in words[3:])
+def _expires(args: Words) -> bool:
+    return any(arg.upper() in _EXPIRY for arg in args[3:])
 
 
 def _base_key_batches(
@@ -190,13 +196,13 @@ def in_snapshot(text: Data, snapshot: Snapshot) -> Iterator[tuple[int, Record]]:
             for record in databases.keys(text, run):
                 yield run.database, record
         return
-    reader, at, db = records.Reader(text), records.HEADER_BYTES, 0
-    while at < snapshot.end:
+    reader, offset, db = records.Reader(text), records.HEADER_BYTES, 0
+    while offset < snapshot.end:
         try:
-            record = reader.read(at)
+            record = reader.read(offset)
         except RecordError:
             return
-        at = record.end
+        offset = record.end
         if record.kind == records.SELECTDB:
             db = record.numbers[0]
         elif record.kind == records.EOF:
@@ -207,14 +213,14 @@ def in_snapshot(text: Data, snapshot: Snapshot) -> Iterator[tuple[int, Record]]:
 
 def by_queue(places: Iterable[tuple[int, bytes]], queues: QueueSurvey) -> Mapping[str, int]:
     """Count keys by queue, and other keys by database."""
-    known = {(queue.db, queue.base) for queue in queues.queues}
-    counted: dict[str, int] = {}
+    known_queues = {(queue.db, queue.base) for queue in queues.queues}
+    counts: dict[str, int] = {}
     for db, key in places:
         base = job_states.split(key)[0]
         name = (
             job_states.key_name(db, base)
-            if (db, base) in known
+            if (db, base) in known_queues
             else job_states.key_name(db, b"other keys")
         )
-        counted[name] = counted.get(name, 0) + 1
-    return counted
+        counts[name] = counts.get(name, 0) + 1
+    return counts

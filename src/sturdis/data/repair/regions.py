@@ -48,14 +48,14 @@ def end_of_copy(text: bytes, end: int, start: int, least: int) -> int | None:
     """
     sample = text[start : start + SAMPLE]
     floor = max(least, start - BEHIND)
-    at = end
+    offset = end
     for _try in range(TRIES):
-        at = text.rfind(sample, floor, at + len(sample) - 1) if at > floor else -1
-        if at < 0:
+        offset = text.rfind(sample, floor, offset + len(sample) - 1) if offset > floor else -1
+        if offset < 0:
             return None
-        shift = start - at
+        shift = start - offset
         if _same_before(text, start, shift) + _same_after(text, start, shift) >= shift:
-            return start + (end - at)
+            return start + (end - offset)
     return None
 
 
@@ -66,50 +66,50 @@ def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
     """
     first_offsets: dict[int, int] = {}
     bounds: list[int] = []
-    until = start
+    repeat_end = start
     for unit in units.units(text, start, end):
         bounds.append(unit.start)
-        if unit.start < until or not unit.is_transaction:
+        if unit.start < repeat_end or not unit.is_transaction:
             continue
         if job_states.event([command.words for command in unit.commands]) is None:
             continue
         first = first_offsets.setdefault(hash(text[unit.start : unit.end]), unit.start)
         if first < unit.start:
             shift = unit.start - first
-            before = min(_same_before(text, unit.start, shift), unit.start - until)
+            before = min(_same_before(text, unit.start, shift), unit.start - repeat_end)
             latest = unit.start + _same_after(text, unit.start, shift) - shift
-            begin = max((bound for bound in bounds if bound <= latest), default=-1)
-            if begin >= unit.start - before:
-                until = begin + shift
-                yield begin, until
+            repeat_start = max((bound for bound in bounds if bound <= latest), default=-1)
+            if repeat_start >= unit.start - before:
+                repeat_end = repeat_start + shift
+                yield repeat_start, repeat_end
 
 
 def _same_before(text: bytes, start: int, shift: int) -> int:
     """Count the bytes directly before `start` that equal those `shift` bytes earlier."""
-    same = 0
-    while same < shift and start - same - shift > 0:
-        size = min(STEP, shift - same, start - same - shift)
-        later = text[start - same - size : start - same]
-        earlier = text[start - same - size - shift : start - same - shift]
+    match_length = 0
+    while match_length < shift and start - match_length - shift > 0:
+        size = min(STEP, shift - match_length, start - match_length - shift)
+        later = text[start - match_length - size : start - match_length]
+        earlier = text[start - match_length - size - shift : start - match_length - shift]
         if later != earlier:
             pairs = zip(reversed(later), reversed(earlier), strict=True)
-            return same + next(n for n, (left, right) in enumerate(pairs) if left != right)
-        same += size
-    return same
+            return match_length + next(n for n, (left, right) in enumerate(pairs) if left != right)
+        match_length += size
+    return match_length
 
 
 def _same_after(text: bytes, start: int, shift: int) -> int:
     """Count the bytes from `start` on that equal those `shift` bytes earlier."""
-    same = 0
-    while same < shift and start + same < len(text):
-        size = min(STEP, shift - same, len(text) - start - same)
-        later = text[start + same : start + same + size]
-        earlier = text[start + same - shift : start + same - shift + size]
+    match_length = 0
+    while match_length < shift and start + match_length < len(text):
+        size = min(STEP, shift - match_length, len(text) - start - match_length)
+        later = text[start + match_length : start + match_length + size]
+        earlier = text[start + match_length - shift : start + match_length - shift + size]
         if later != earlier:
             pairs = zip(later, earlier, strict=True)
-            return same + next(n for n, (left, right) in enumerate(pairs) if left != right)
-        same += size
-    return same
+            return match_length + next(n for n, (left, right) in enumerate(pairs) if left != right)
+        match_length += size
+    return match_length
 
 
 Text = bytes
@@ -176,7 +176,7 @@ def part(
     """
     size = len(text)
     reader = _Reader(text, arities, Others(text, arities))
-    run = reader.run(start)
+    run = reader.scan_from(start)
     kept = [Span(start, start + run.scan.safe_end)]
     gaps: list[Gap] = []
     corrections: list[Correction] = []
@@ -184,12 +184,12 @@ def part(
         correction = reader.correct(end, run) if correcting else None
         if correction is not None:
             corrections.append(correction)
-            start = reader.begin_again(end, run, correction)
-            run = reader.run(start)
+            start = reader.get_resume_offset(end, run, correction)
+            run = reader.scan_from(start)
             kept[-1] = Span(kept[-1].start, start + run.scan.safe_end)
             continue
         search = _Search(reader, end, run)
-        resumed = search.next()
+        resumed = search.find_next()
         start, run = resumed or (size, run)
         kind = _classify_gap(text, Span(end, start), search.first)
         gaps.append(Gap(end, start, kind, search.fault))
@@ -202,7 +202,7 @@ def part(
         if (
             duplicate_end
             and duplicate_end <= intact_end
-            and not scan.scan(slices(text, Span(start, duplicate_end))).excess
+            and not scan.scan(slices(text, Span(start, duplicate_end))).tail_size
         ):
             gaps.append(Gap(start, duplicate_end, GapKind.DUPLICATE, start))
             start = duplicate_end
@@ -218,17 +218,17 @@ class _Reader:
     arities: Mapping[bytes, int]
     others: Others
 
-    def run(self, start: int) -> Run:
+    def scan_from(self, start: int) -> Run:
         """Scan from an offset to the first invalid byte."""
         run = scan.run(_chunks(self.text, start), self.arities, self.others)
         end = start + run.scan.safe_end
         if run.scan.tail is not Tail.CORRUPT or run.in_transaction or start + run.command > end:
             return run
-        damaged = self.others.damaged_before(start, end)
+        damaged = self.others.find_corrupt_command(start, end)
         if damaged is None:
             return run
-        at = damaged - start
-        return replace(run, scan=replace(run.scan, safe_end=at, fault=at), command=at)
+        offset = damaged - start
+        return replace(run, scan=replace(run.scan, safe_end=offset, fault=offset), command=offset)
 
     def correct(self, end: int, run: Run) -> Correction | None:
         """Fix the byte that stopped a scan, or return None if it is not a single-byte error."""
@@ -238,7 +238,7 @@ class _Reader:
         base = end - run.scan.safe_end
         return frames.correct(text, base + run.command, base + run.scan.fault, self.arities)
 
-    def begin_again(self, end: int, run: Run, correction: Correction) -> int:
+    def get_resume_offset(self, end: int, run: Run, correction: Correction) -> int:
         """Return the offset at which to resume after a correction."""
         # a command whose argument count is too low seems complete, and ends early
         return end if correction.at >= end else end - run.scan.safe_end + run.command
@@ -263,8 +263,8 @@ def _chunks(text: Text, start: int) -> Iterator[bytes]:
 
 def slices(text: Text, span: Span) -> Iterator[bytes]:
     """Yield the bytes of a span, `CHUNK` at a time."""
-    for at in range(span.start, span.end, CHUNK):
-        yield text[at : min(at + CHUNK, span.end)]
+    for offset in range(span.start, span.end, CHUNK):
+        yield text[offset : min(offset + CHUNK, span.end)]
 
 
 def _classify_gap(text: Text, gap: Span, run: Run) -> GapKind:
@@ -297,25 +297,25 @@ class _Search:
         self._exec_end: int | None = None
         """End of the last EXEC of a damaged transaction."""
 
-    def next(self) -> tuple[int, Run] | None:
+    def find_next(self) -> tuple[int, Run] | None:
         """Return the offset and scan result of the next intact region, or None."""
-        at = self._search_start()
-        while match := _CANDIDATE.search(self._text, at):
-            at = match.start()
+        offset = self._get_start_offset()
+        while match := _CANDIDATE.search(self._text, offset):
+            offset = match.start()
             if match["size"] is not None:
-                at = self._end_of_argument(match) or at + 1
+                offset = self._find_argument_end(match) or offset + 1
                 continue
-            run = self._reader.run(at)
-            fault = at + run.scan.fault
-            if run.scan.tail is Tail.CORRUPT and self._is_transaction_tail(at, run):
-                at = self._exec_end = self._end_of_exec(fault)
-            elif self._is_real(at, run):
-                return at, run
+            run = self._reader.scan_from(offset)
+            fault = offset + run.scan.fault
+            if run.scan.tail is Tail.CORRUPT and self._is_transaction_tail(offset, run):
+                offset = self._exec_end = self._find_exec_end(fault)
+            elif self._is_command_boundary(offset, run):
+                return offset, run
             else:
-                at += 1
+                offset += 1
         return None
 
-    def _search_start(self) -> int:
+    def _get_start_offset(self) -> int:
         """Return the offset to search from, skipping the start of the damaged transaction."""
         text, command = self._text, max(self._end, self._command)
         if exec_ := EXEC.match(text, command):
@@ -325,7 +325,7 @@ class _Search:
             return command
         return command + 1
 
-    def _end_of_argument(self, header: re.Match[bytes]) -> int | None:
+    def _find_argument_end(self, header: re.Match[bytes]) -> int | None:
         """Return the end of the argument at `header`; None if it is not a complete argument."""
         end = header.end() + int(header["size"])
         text = self._text
@@ -334,18 +334,18 @@ class _Search:
 
     def _is_transaction_tail(self, start: int, run: Run) -> bool:
         """Return whether the rest of a transaction follows: an EXEC without a MULTI."""
-        stopped = start + run.command
-        return bool(EXEC.match(self._text, stopped)) and not self._has_multi(start, stopped)
+        stop_offset = start + run.command
+        return bool(EXEC.match(self._text, stop_offset)) and not self._has_multi(start, stop_offset)
 
-    def _end_of_exec(self, at: int) -> int:
-        match = EXEC.search(self._text, at)
-        return match.end() if match else at + 1
+    def _find_exec_end(self, offset: int) -> int:
+        match = EXEC.search(self._text, offset)
+        return match.end() if match else offset + 1
 
     def _has_multi(self, start: int, end: int) -> bool:
         """Return whether there is a MULTI between the offsets `start` and `end`."""
         return _MULTI.search(self._text, start, end) is not None
 
-    def _is_real(self, start: int, run: Run) -> bool:
+    def _is_command_boundary(self, start: int, run: Run) -> bool:
         """Return whether `start` begins a real command rather than one embedded in a value."""
         end = start + run.scan.safe_end
         if end == start:
@@ -357,16 +357,16 @@ class _Search:
         if _HEAD.match(self._text, end):
             return True
         after = self._text[end : end + 3]
-        return not after.startswith(b"\r\n") and self._has_units(start, end)
+        return not after.startswith(b"\r\n") and self._has_enough_commands(start, end)
 
     def _may_be_in_transaction(self, start: int) -> bool:
         """Return whether the commands after this gap may belong to a MULTI lost in it."""
         if self._exec_end is None and self.first.in_transaction:
             return True
-        since = self._end if self._exec_end is None else self._exec_end
-        return _MULTI_REMAINS.search(self._text, since, start) is not None
+        search_start = self._end if self._exec_end is None else self._exec_end
+        return _MULTI_REMAINS.search(self._text, search_start, start) is not None
 
-    def _has_units(self, start: int, end: int) -> bool:
+    def _has_enough_commands(self, start: int, end: int) -> bool:
         text = self._text[start : min(end, start + CHUNK)]
         return len(re.findall(rb"(?:\A|\r\n)(?=\*[1-9])", text)) >= ENOUGH_UNITS
 
@@ -393,11 +393,11 @@ class Databases:
         self._db_by_prefix: dict[bytes, int] = {}
 
     @property
-    def only(self) -> int | None:
+    def single_db(self) -> int | None:
         """The database, if only one is used."""
         return next(iter(self.seen)) if len(self.seen) == 1 else None
 
-    def learn(self, key: bytes, db: int) -> None:
+    def record_key(self, key: bytes, db: int) -> None:
         """Remember that a key is in a database."""
         prefix = key_prefix(key)
         if self._db_by_prefix.setdefault(prefix, db) != db and self._db_by_prefix[prefix] >= 0:
@@ -412,16 +412,16 @@ class Databases:
             keys: The keys of all commands from the gap to the next SELECT.
             following: The database of that SELECT. Servers write one only to change the database.
         """
-        if self.only is not None:
-            return self.only
-        known = {
+        if self.single_db is not None:
+            return self.single_db
+        known_dbs = {
             db
             for key in keys
             if (db := self._db_by_prefix.get(key_prefix(key), SEVERAL)) != SEVERAL
         }
-        if len(known) == 1:
-            return None if following in known else known.pop()
+        if len(known_dbs) == 1:
+            return None if following in known_dbs else known_dbs.pop()
         remaining = self.seen - {following}
-        if not known and following is not None and len(remaining) == 1:
+        if not known_dbs and following is not None and len(remaining) == 1:
             return next(iter(remaining))
         return None

@@ -49,50 +49,52 @@ def repair(
         ServerError: There is no server to test the result with.
     """
     with signals.unwinding(), RepairFolder(data, keep) as folder:
-        contents = folder.look()
-        program = _choose_server(server, contents, data)
+        contents = folder.inspect()
+        binary = _choose_server(server, contents, data)
         if not dry_run:
             folder.require_writable()
-        with Scratch(program) as scratch:
-            proven = Planner(folder, contents, scratch, tell, assume_database).plan()
-            name = original.find(folder.path) if proven.plan.is_needed else ""
-            repaired = original.rebuild(name, folder, proven, scratch) if name else None
-            plan = replace(proven.plan, original=name, repairs_original=repaired is not None)
+        with Scratch(binary) as scratch:
+            verified_plan = Planner(folder, contents, scratch, tell, assume_database).plan()
+            name = original.find(folder.path) if verified_plan.plan.is_needed else ""
+            repaired = original.rebuild(name, folder, verified_plan, scratch) if name else None
+            plan = replace(verified_plan.plan, original=name, repairs_original=repaired is not None)
             if dry_run:
                 return Repaired(plan, done=False)
             if not plan.is_needed:
                 return Repaired(plan, done=False, finished=_finish_interrupted(folder))
             if not agree(plan):
                 return Repaired(plan, done=False)
-            _install(folder, proven, {name: repaired} if repaired else {}, tell)
+            _install(folder, verified_plan, {name: repaired} if repaired else {}, tell)
             return Repaired(plan, done=True)
 
 
 def _install(
     folder: RepairFolder,
-    proven: ProvenPlan,
+    verified_plan: ProvenPlan,
     originals: Mapping[str, Path],
-    tell: Callable[[CopyProgress], None],
+    on_progress: Callable[[CopyProgress], None],
 ) -> None:
     """Back up the folder, and put the tested files in place."""
-    new = (*proven.new.values(), *originals.values())
-    folder.require_room(sum(path.stat().st_size for path in new))
-    folder.hold()
-    folder.settle()
-    folder.copy_whole(tell)
+    new_files = (*verified_plan.new.values(), *originals.values())
+    folder.require_disk_space(sum(path.stat().st_size for path in new_files))
+    folder.acquire_locks()
+    folder.finish_or_roll_back()
+    folder.create_backup(on_progress)
     # Replace these first, because after the swap a rerun would find nothing to repair.
     for name, path in originals.items():
         original.put(path, folder.path / name)
-    stay = {os.fsdecode(entry.name) for entry in proven.manifest.entries}
-    folder.swap(proven.manifest.write(), stay, proven.new, tell)
+    retained_names = {os.fsdecode(entry.name) for entry in verified_plan.manifest.entries}
+    folder.swap_files(
+        verified_plan.manifest.write(), retained_names, verified_plan.new, on_progress
+    )
 
 
 def _finish_interrupted(folder: RepairFolder) -> bool:
     """Clean up after an interrupted repair, and return whether its new files are in place."""
-    if not folder.is_unsettled():
+    if not folder.has_interrupted_repair():
         return False
-    folder.hold()
-    return folder.settle()
+    folder.acquire_locks()
+    return folder.finish_or_roll_back()
 
 
 def _choose_server(requested: str | None, contents: FolderContents, data: Path) -> Server:
@@ -116,11 +118,11 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
         if (
             requested is None
             and contents.record is None
-            and (untested := _any_reader(contents.format))
+            and (fallback_server := _any_reader(contents.format))
         ):
-            return untested
-        if written := newer.by_format(contents.format):
-            raise guard.newer_base(str(data), written) from error
+            return fallback_server
+        if reason := newer.by_format(contents.format):
+            raise guard.newer_base(str(data), reason) from error
         raise ServerError(
             error.code,
             error.what,

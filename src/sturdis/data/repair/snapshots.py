@@ -52,18 +52,18 @@ class Snapshot:
     found: Salvage | None = None
     """The salvaged records; None if no salvage was needed."""
 
-    def chunks(self, text: bytes) -> Iterator[bytes]:
+    def iter_chunks(self, text: bytes) -> Iterator[bytes]:
         """Yield the repaired content, given the original file."""
         if self.found is None:
             return regions.slices(text, Span(0, self.end))
         return writer.write(text, self.found)
 
     @property
-    def missing(self) -> dict[int, int]:
+    def missing_key_counts(self) -> dict[int, int]:
         """The number of lost keys by database, according to the RDB's size hints."""
         if self.found is None:
             return {}
-        return dict(self.found.announced - self.found.kept)
+        return dict(self.found.announced - self.found.kept_key_counts)
 
 
 _PRODUCTS = (b"redis-ver", b"valkey-ver")
@@ -125,14 +125,16 @@ def settled(
     """
     if snapshot.found is None or not snapshot.found.doubtful:
         return snapshot
-    written = {database: keys for database, keys in evidence.written.items() if database in seen}
-    salvaged = salvage.placed(text, snapshot.found, replace(evidence, written=written))
-    left_out = (
+    written_keys = {
+        database: keys for database, keys in evidence.written.items() if database in seen
+    }
+    salvaged = salvage.placed(text, snapshot.found, replace(evidence, written=written_keys))
+    omitted = (
         Loss(run.start, run.end, run.database, (), "its database is unknown")
         for stretch in salvaged.unplaced
         for run in stretch.runs
     )
-    losses = sorted((*salvaged.losses, *left_out), key=lambda loss: loss.start)
+    losses = sorted((*salvaged.losses, *omitted), key=lambda loss: loss.start)
     return replace(snapshot, found=replace(salvaged, losses=tuple(losses)))
 
 

@@ -52,11 +52,11 @@ def undo(
     """
     keep = keep or copies.free_copy_path(data.absolute(), "undo")
     with signals.unwinding(), RepairFolder(data, keep) as folder:
-        folder.watch()
+        folder.record_file_stats()
         folder.require_writable()
-        if folder.is_unsettled():
-            folder.hold()
-            folder.settle()
+        if folder.has_interrupted_repair():
+            folder.acquire_locks()
+            folder.finish_or_roll_back()
         backup = _last_backup(folder)
         if backup is None:
             return Undone(str(folder.path), "", str(keep))
@@ -68,13 +68,13 @@ def undo(
         plan = Undone(str(folder.path), str(source.parent), str(keep))
         if not agree(plan):
             return plan
-        folder.require_room(sum(path.stat().st_size for path in new.values()))
-        folder.hold()
-        folder.copy_whole(tell)
+        folder.require_disk_space(sum(path.stat().st_size for path in new.values()))
+        folder.acquire_locks()
+        folder.create_backup(tell)
         original.put_back(source.parent, folder.path)
         content = manifest.read_bytes() if manifest else None
         sources = {os.fsencode(name): path for name, path in new.items()}
-        folder.swap(content, set(files), sources, tell, undoes=True)
+        folder.swap_files(content, set(files), sources, tell, undoes=True)
         return Undone(plan.folder, plan.source, plan.keep, done=True)
 
 
@@ -82,8 +82,8 @@ def _last_backup(folder: RepairFolder) -> Path | None:
     """Return the last repair's backup; None if there is no repair to undo."""
     if not os.path.lexists(folder.parts / REPAIRED):
         return markers.unrecorded_copy(folder.path)
-    repaired = folder.repaired()
-    return None if repaired is None else Path(repaired.keep)
+    marker = folder.read_last_repair()
+    return None if marker is None else Path(marker.keep)
 
 
 def _backup_aof(folder: RepairFolder, backup: Path) -> Path:
@@ -111,12 +111,12 @@ def _is_new(folder: RepairFolder, name: str, path: Path) -> bool:
         return True
     if filecmp.cmp(existing, path, shallow=False):
         return False
-    copy = shell_command("cp", "-a", str(path.parent.parent), str(folder.path))
-    move = shell_command("mv", str(folder.path), f"{folder.path}.repaired")
+    copy_command = shell_command("cp", "-a", str(path.parent.parent), str(folder.path))
+    move_command = shell_command("mv", str(folder.path), f"{folder.path}.repaired")
     raise DataError(
         "data.changed",
         f"{existing} is not the same file as before the repair",
         why="a server has created a new file with the same name as an old one",
         do="move the repaired directory aside, and copy the backup into its place:\n"
-        f"  {move} && {copy}",
+        f"  {move_command} && {copy_command}",
     )

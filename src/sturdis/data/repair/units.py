@@ -54,20 +54,20 @@ def units(text: bytes, start: int, end: int) -> Iterator[Unit]:
 
 def commands(text: bytes, start: int, end: int) -> Iterator[Command]:
     """Yield the commands of an intact region."""
-    at = start
-    while at < end:
-        if batch := _parse_block(text[at : min(end, at + _BLOCK)], at):
+    offset = start
+    while offset < end:
+        if batch := _parse_block(text[offset : min(end, offset + _BLOCK)], offset):
             yield from batch
-            at = batch[-1].end
-        if at < end and text[at : at + 1] == b"#":
-            at = _match_line(resp.ANNOTATION, text, at).end()
-        elif at < end:
-            command = _parse_command(text, at)
+            offset = batch[-1].end
+        if offset < end and text[offset : offset + 1] == b"#":
+            offset = _match_line(resp.ANNOTATION, text, offset).end()
+        elif offset < end:
+            command = _parse_command(text, offset)
             yield command
-            at = command.end
+            offset = command.end
 
 
-def _parse_block(block: bytes, at: int) -> list[Command]:
+def _parse_block(block: bytes, offset: int) -> list[Command]:
     """Return the leading commands of a block, up to one that needs the slow path.
 
     Splitting at CRLF is several times faster than reading argument by argument. A line is an
@@ -81,28 +81,28 @@ def _parse_block(block: bytes, at: int) -> list[Command]:
         next_line = line + 1 + 2 * int(lines[line][1:])
         if next_line > last:
             break
-        words = lines[line + 2 : next_line : 2]
+        args = lines[line + 2 : next_line : 2]
         try:
-            if lines[line + 1 : next_line : 2] != list(map(_size_line, map(len, words))):
+            if lines[line + 1 : next_line : 2] != list(map(_size_line, map(len, args))):
                 break
         except IndexError:
             break
-        end = at + sum(map(len, lines[line:next_line])) + 2 * (next_line - line)
-        parsed.append(Command(at, end, words, words[0].upper()))
-        at, line = end, next_line
+        end = offset + sum(map(len, lines[line:next_line])) + 2 * (next_line - line)
+        parsed.append(Command(offset, end, args, args[0].upper()))
+        offset, line = end, next_line
     return parsed
 
 
-def _parse_command(text: bytes, at: int) -> Command:
+def _parse_command(text: bytes, offset: int) -> Command:
     """Read one command, argument by argument."""
-    head = _match_line(resp.COUNT, text, at)
-    words, after = [], head.end()
+    head = _match_line(resp.COUNT, text, offset)
+    args, command_end = [], head.end()
     for _ in range(int(head[1])):
-        length = _match_line(resp.LENGTH, text, after)
-        begin = length.end()
-        after = begin + int(length[1]) + len(resp.CRLF)
-        words.append(text[begin : after - len(resp.CRLF)])
-    return Command(at, after, words, words[0].upper())
+        length = _match_line(resp.LENGTH, text, command_end)
+        arg_start = length.end()
+        command_end = arg_start + int(length[1]) + len(resp.CRLF)
+        args.append(text[arg_start : command_end - len(resp.CRLF)])
+    return Command(offset, command_end, args, args[0].upper())
 
 
 def written(*words: bytes) -> bytes:
@@ -112,10 +112,10 @@ def written(*words: bytes) -> bytes:
     )
 
 
-def _match_line(kind: re.Pattern[bytes], text: bytes, at: int) -> re.Match[bytes]:
-    match = kind.match(text, at)
+def _match_line(kind: re.Pattern[bytes], text: bytes, offset: int) -> re.Match[bytes]:
+    match = kind.match(text, offset)
     if match is None:
-        raise ValueError(f"expected a command at byte {at}, but the data is damaged")
+        raise ValueError(f"expected a command at byte {offset}, but the data is damaged")
     return match
 
 
@@ -227,13 +227,13 @@ class Others:
             if len(self._verdicts) >= MOST_OTHERS:
                 self._verdicts.clear()
             self._verdicts[name] = bool(_COMMAND_NAME.fullmatch(name)) and (
-                not self._is_one_byte_off(name) or self._recurs(name)
+                not self._is_one_byte_off(name) or self._is_recurring(name)
             )
         if self._verdicts[name]:
             self._last = name
         return self._verdicts[name]
 
-    def damaged_before(self, start: int, end: int) -> int | None:
+    def find_corrupt_command(self, start: int, end: int) -> int | None:
         """Return the offset of an unknown command that is part of the damage at `end`, if any.
 
         It directly precedes the damage, or belongs to a transaction that lost its MULTI.
@@ -243,25 +243,25 @@ class Others:
             end: Offset of the damage, outside any transaction.
         """
         name, self._last = self._last, None
-        if name is None or b"." in name or len(name) >= NAME_BYTES or self._recurs(name):
+        if name is None or b"." in name or len(name) >= NAME_BYTES or self._is_recurring(name):
             return None
         floor = max(start, end - NEAR)
         for head in self._find_headers(name, self._text[floor:end]):
-            at = floor + head.start()
-            after = next(commands(self._text, at, end)).end
+            offset = floor + head.start()
+            command_end = next(commands(self._text, offset, end)).end
             lost_its_multi = EXEC.match(self._text, end) and not _MULTI_OR_EXEC.search(
-                self._text, after, end
+                self._text, command_end, end
             )
-            return at if after == end or lost_its_multi else None
+            return offset if command_end == end or lost_its_multi else None
         return None
 
     def _is_one_byte_off(self, name: bytes) -> bool:
         return any(
-            len(known) == len(name) and sum(map(operator.ne, known, name)) == 1
-            for known in self._arities
+            len(known_name) == len(name) and sum(map(operator.ne, known_name, name)) == 1
+            for known_name in self._arities
         )
 
-    def _recurs(self, name: bytes) -> bool:
+    def _is_recurring(self, name: bytes) -> bool:
         heads = self._find_headers(name, self._text)
         return len(list(itertools.islice(heads, FEWEST))) == FEWEST
 

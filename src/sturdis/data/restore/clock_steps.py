@@ -46,7 +46,7 @@ def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTi
     for step in reversed(steps):
         # Timestamps realign with the clock well within twice the size of the jump.
         is_within = step.clock_ms <= time_ms <= 2 * step.time_ms - step.clock_ms
-        if is_within and (later := _by_clock(store, restorable, step, time_ms)):
+        if is_within and (later_point := _by_clock(store, restorable, step, time_ms)):
             warning = (
                 f"the backup process's clock was set back from {shown_time(step.time_ms)} to "
                 f"{shown_time(step.clock_ms)}, so it read {shown_time(time_ms)} twice"
@@ -54,10 +54,10 @@ def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTi
             if before is not None and before.stamp.time_ms > step.clock_ms:
                 return (
                     wanted,
-                    f"{warning}. This is the first time, and {later.option} is the second",
+                    f"{warning}. This is the first time, and {later_point.option} is the second",
                 )
             alternative = f", and {before.option} is the first" if before else ""
-            return later.at, f"{warning}. This is the second time{alternative}"
+            return later_point.at, f"{warning}. This is the second time{alternative}"
     known_ms = next((step.clock_ms for step in steps if step.clock_ms > time_ms), now_ms)
     if after is not None and time_ms <= known_ms < after.stamp.time_ms - TOLERANCE_MS:
         return wanted, (
@@ -88,9 +88,11 @@ def _by_clock(
 
     Return None if there is none, or if the archive's times matched the clock again by then.
     """
-    later = (point for point in _points(store, restorable, step.time_ms) if point.stamp >= step)
+    later_points = (
+        point for point in _points(store, restorable, step.time_ms) if point.stamp >= step
+    )
     last = None
-    for last in takewhile(lambda point: point.stamp.clock_ms <= time_ms, later):
+    for last in takewhile(lambda point: point.stamp.clock_ms <= time_ms, later_points):
         if not last.stamp.is_ahead:
             return None
     return last
@@ -98,8 +100,8 @@ def _by_clock(
 
 def _points(store: Store, restorable: Sequence[Chain], since_ms: int) -> Iterator[_Point]:
     """Yield intact restore points in order, starting at or shortly before `since_ms`."""
-    begun = sum(chain.snapshots[0].time_ms <= since_ms for chain in restorable)
-    for chain in restorable[max(0, begun - 1) :]:
+    started_count = sum(chain.snapshots[0].time_ms <= since_ms for chain in restorable)
+    for chain in restorable[max(0, started_count - 1) :]:
         start = max(0, sum(entry.place.time_ms <= since_ms for entry in chain.segments) - 2)
         last_ms = chain.snapshots[0].time_ms
         if not start:

@@ -104,13 +104,18 @@ class Fetching:
         """
         self._for_any_user = for_any_user
         self._translator: Translator | None = None
-        self._store, self._selection, self._parts, self._tell = store, selection, parts, tell
+        self._store, self._selection, self._aof_dir, self._on_progress = (
+            store,
+            selection,
+            parts,
+            tell,
+        )
         self.record = segments.read_record(store, selection.chain, selection.snapshot)
         (parts / guard.MANIFEST).write_bytes(LOADED.write())
         (parts / os.fsdecode(INCREMENT)).touch()  # the server looks for all files first
-        self._snapshot, begin = self._write_snapshot(), time.monotonic()
+        self._snapshot, started_at = self._write_snapshot(), time.monotonic()
         for done in self._snapshot:
-            if is_ahead(done, self.record.size, time.monotonic() - begin):
+            if is_ahead(done, self.record.size, time.monotonic() - started_at):
                 break
 
     @property
@@ -122,7 +127,7 @@ class Fetching:
         """Download the rest of the snapshot, and return its path."""
         for _done in self._snapshot:
             pass
-        return self._parts / os.fsdecode(BASE)
+        return self._aof_dir / os.fsdecode(BASE)
 
     def translate(self) -> None:
         """Rewrite the snapshot for the embedded server; `finish` then translates the stream.
@@ -134,38 +139,42 @@ class Fetching:
         with base.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
             base.unlink()
             with base.open("xb") as translated:
-                for chunk in self._translator.snapshot(data):
+                for chunk in self._translator.translate_snapshot(data):
                     translated.write(chunk)
                     done = min(translated.tell(), len(data))
-                    self._tell(CopyProgress("translating the snapshot", done, len(data), "bytes"))
+                    self._on_progress(
+                        CopyProgress("translating the snapshot", done, len(data), "bytes")
+                    )
 
     def finish(self) -> Fetched:
         """Download the rest of the snapshot, and the stream up to the restore point."""
         self.finish_snapshot()
         translator, total = self._translator, sum(part.count for part in self._selection.segments)
-        with (self._parts / os.fsdecode(INCREMENT)).open("wb") as increment:
-            increment.write(translator.after_snapshot() if translator else b"")
+        with (self._aof_dir / os.fsdecode(INCREMENT)).open("wb") as increment:
+            increment.write(translator.get_field_expiry_commands() if translator else b"")
             for body, fetched in follow(self._store, self._selection, self.record):
                 if translator:
-                    increment.write(translator.stream(body))
+                    increment.write(translator.translate_stream(body))
                 else:
                     increment.write(without_transactions(body) if self._for_any_user else body)
-                self._tell(
+                self._on_progress(
                     CopyProgress("fetching later writes", fetched.segments, total, "segments")
                 )
         if translator is None:
             return fetched
         streams = translator.idempotent_streams()
-        return replace(fetched, left_out=translator.left_out(), idempotent_streams=streams)
+        return replace(fetched, left_out=translator.list_omitted(), idempotent_streams=streams)
 
     def _write_snapshot(self) -> Iterator[int]:
         """Write the base file, and yield its size after each chunk."""
-        chain, place, done = self._selection.chain, self._selection.snapshot, 0
-        with (self._parts / os.fsdecode(BASE)).open("xb") as base:
-            for chunk in segments.read_snapshot(self._store, chain, place, self.record):
+        chain, snapshot_position, done = self._selection.chain, self._selection.snapshot, 0
+        with (self._aof_dir / os.fsdecode(BASE)).open("xb") as base:
+            for chunk in segments.read_snapshot(self._store, chain, snapshot_position, self.record):
                 base.write(chunk)
                 done += len(chunk)
-                self._tell(CopyProgress("fetching the snapshot", done, self.record.size, "bytes"))
+                self._on_progress(
+                    CopyProgress("fetching the snapshot", done, self.record.size, "bytes")
+                )
                 yield done
 
 
@@ -180,9 +189,9 @@ def without_transactions(body: bytes) -> bytes:
     reader, commands = hiredis.Reader(), []
     for start in range(0, len(body), FEED_BYTES):  # parsed, since a job's data may look like MULTI
         reader.feed(body[start : start + FEED_BYTES])
-        while words := reader.gets():
-            if len(words) > 1 or words[0].upper() not in (b"MULTI", b"EXEC"):
-                commands.append(hiredis.pack_command(tuple(words)))
+        while args := reader.gets():
+            if len(args) > 1 or args[0].upper() not in (b"MULTI", b"EXEC"):
+                commands.append(hiredis.pack_command(tuple(args)))
     return b"".join(commands)
 
 
@@ -245,10 +254,12 @@ def rest(store: Store, selection: Selection) -> tuple[Segment, bytes]:
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    until = selection.until_offset or 0
+    end_offset = selection.until_offset or 0
     last_object = segments.read_segments(store, selection.chain, selection.segments[-1:])
-    (last,) = deque((segment for segment in last_object if segment.head.start < until), maxlen=1)
-    return last, last.body[last.prefix + until - last.head.start :]
+    (last,) = deque(
+        (segment for segment in last_object if segment.head.start < end_offset), maxlen=1
+    )
+    return last, last.body[last.prefix + end_offset - last.head.start :]
 
 
 def _segments(store: Store, selection: Selection, record: SnapshotRecord) -> Iterator[Segment]:
@@ -256,7 +267,7 @@ def _segments(store: Store, selection: Selection, record: SnapshotRecord) -> Ite
     last_ms = first.time_ms
     try:
         for segment in segments.read_chained(
-            store, chain, selection.segments, first.number, record.link
+            store, chain, selection.segments, first.number, record.chain_end
         ):
             yield segment
             last_ms = segment.head.time_ms
@@ -266,17 +277,19 @@ def _segments(store: Store, selection: Selection, record: SnapshotRecord) -> Ite
         raise plan.before_damage(error, last_ms) from error
 
 
-def _up_to_point(segment: Segment, selection: Selection, before: Fetched) -> tuple[bytes, Fetched]:
+def _up_to_point(
+    segment: Segment, selection: Selection, previous: Fetched
+) -> tuple[bytes, Fetched]:
     """Return a segment up to the restore point, ending with a complete command or transaction."""
-    head, until = segment.head, selection.until_offset
+    head, end_offset = segment.head, selection.until_offset
     is_later = selection.until_ms is not None and head.time_ms > selection.until_ms
-    if is_later or (until is not None and head.start >= until):
-        return b"", replace(before, is_latest=False)
+    if is_later or (end_offset is not None and head.start >= end_offset):
+        return b"", replace(previous, is_latest=False)
     body, end = segment.body, head.end
-    if until is not None and until < head.end:
+    if end_offset is not None and end_offset < head.end:
         pending = wire.Pending(0, 0)
-        pending.feed(body[: segment.prefix + until - head.start])
+        pending.feed(body[: segment.prefix + end_offset - head.start])
         body, end = body[: pending.end], head.start + pending.end - segment.prefix
-    is_latest = before.is_latest and end == head.end
+    is_latest = previous.is_latest and end == head.end
     position = layout.position(head.history, end)
-    return body, Fetched(before.record, position, head.time_ms, before.segments + 1, is_latest)
+    return body, Fetched(previous.record, position, head.time_ms, previous.segments + 1, is_latest)

@@ -37,19 +37,19 @@ def choose(
         known_empty: Returns the flushes known to have deleted no jobs, by reading the stream.
     """
     last = len(flushes) - 1
-    empty = cache(lambda: frozenset(known_empty()))
+    get_empty_flushes = cache(lambda: frozenset(known_empty()))
 
     def has_deleted_jobs(index: int) -> bool:
         flush = flushes[index]
-        is_empty = index < last and (flush.history, flush.offset, flush.db) in empty()
+        is_empty = index < last and (flush.history, flush.offset, flush.db) in get_empty_flushes()
         return not is_empty and deleted_jobs(flush)
 
     match = next(filter(has_deleted_jobs, reversed(range(len(flushes)))), None) if last else last
-    chosen = last if match is None else match
-    return chosen, [
+    chosen_index = last if match is None else match
+    return chosen_index, [
         Passed(flush, False if match is None or index > match else None)
         for index, flush in enumerate(flushes)
-        if index != chosen
+        if index != chosen_index
     ]
 
 
@@ -59,7 +59,7 @@ def of_empty_databases(units: Iterable[Unit]) -> Iterator[Identity]:
     refilled: set[int] = set()
     for unit in units:
         for write in unit.writes:
-            db, name, _words = write
+            db, name, _args = write
             if name == b"FLUSHALL":
                 if None in flushed and not refilled:
                     yield unit.history, unit.offset, None
@@ -80,5 +80,5 @@ def _may_add_job(write: Write) -> bool:
 
     All versions of Bull and BullMQ set `timestamp` in the hash of a new job.
     """
-    _db, name, words = write
-    return name == b"RESTORE" or (name in (b"HSET", b"HMSET") and b"timestamp" in words[2::2])
+    _db, name, args = write
+    return name == b"RESTORE" or (name in (b"HSET", b"HMSET") and b"timestamp" in args[2::2])

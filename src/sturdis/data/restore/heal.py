@@ -40,8 +40,8 @@ def heal(
     if (folder / guard.FOLDER).exists():
         return None
     store = open_store(address)
-    known = archives.recall(folder)
-    if known and known.store == str(store) and not store.objects():
+    known_archive = archives.recall(folder)
+    if known_archive and known_archive.store == str(store) and not store.objects():
         raise ArchiveError(
             "archive.none",
             f"{folder} has no data, and its backup is missing",
@@ -53,16 +53,20 @@ def heal(
     if not restorable:
         return None
     latest = KnownArchive(str(store), restorable[-1])
-    if known != latest:
-        raise _not_ours(folder, address, was_here=known is not None and known.store == str(store))
+    if known_archive != latest:
+        raise _not_ours(
+            folder,
+            address,
+            was_here=known_archive is not None and known_archive.store == str(store),
+        )
     try:
-        restored = run.restore(RestoreRequest(address, Latest(), server), folder, tell)
+        result = run.restore(RestoreRequest(address, Latest(), server), folder, tell)
     except ArchiveError as error:
         if error.code not in damage.CODES:
             raise
         raise _damaged(folder, address, server, error) from error
     archives.remember(folder, latest)
-    return restored
+    return result
 
 
 def heal_group(
@@ -82,41 +86,45 @@ def _damaged(folder: Path, address: str, server: str | None, error: ArchiveError
 
     An earlier point is never restored automatically, because its jobs may have run since.
     """
-    into = ("--into", str(folder), *(("--server", server) if server else ()))
+    target_args = ("--into", str(folder), *(("--server", server) if server else ()))
     if isinstance(error, AfterDamageError):
         why = error.why
-        restore = PLAIN.sturdis("restore", address, "--to", shown_time(error.last_ms), *into)
-        do = f"restore the last point before the damage:\n  {restore}"
+        restore_command = PLAIN.sturdis(
+            "restore", address, "--to", shown_time(error.last_ms), *target_args
+        )
+        advice = f"restore the last point before the damage:\n  {restore_command}"
     else:
         why = f"{error.what}: {error.why}"
-        restore = PLAIN.sturdis("restore", address, "--to", "TIME", *into)
-        do = (
+        restore_command = PLAIN.sturdis("restore", address, "--to", "TIME", *target_args)
+        advice = (
             "check which parts are intact:\n"
             f"  {PLAIN.sturdis('archive', 'verify', address)}\n"
             "Restore one of those points:\n"
-            f"  {restore}"
+            f"  {restore_command}"
         )
     return ArchiveError(
         error.code,
         f"{folder} has no data, and the latest point of its backup cannot be restored",
         why=why,
-        do=f"{do}\nThen run this command again",
+        do=f"{advice}\nThen run this command again",
     )
 
 
 def _not_ours(folder: Path, address: str, *, was_here: bool) -> ArchiveError:
-    restore = PLAIN.sturdis("restore", address, "--into", str(folder))
-    do = f"use an empty backup location, or restore this backup explicitly:\n  {restore}"
+    restore_command = PLAIN.sturdis("restore", address, "--into", str(folder))
+    advice = (
+        f"use an empty backup location, or restore this backup explicitly:\n  {restore_command}"
+    )
     if was_here:  # another server has written to the backup since
-        chains = PLAIN.sturdis("archive", "list", address)
-        do = (
-            f"use an empty backup location, or list the time range of each server:\n  {chains}\n"
-            f"Then restore the one you want:\n  {restore} --to TIME"
+        list_command = PLAIN.sturdis("archive", "list", address)
+        advice = (
+            f"use an empty backup location, or list the time range of each server:\n  {list_command}\n"
+            f"Then restore the one you want:\n  {restore_command} --to TIME"
         )
     return ArchiveError(
         "archive.not_ours",
         f"{folder} is empty, but the backup at {address} contains data",
         why="the backup seems to have been last written by another server. If that server is "
         "still running, its jobs would run twice",
-        do=do,
+        do=advice,
     )

@@ -67,16 +67,16 @@ class Task:
             ClusterError: As for `run`, or a list cannot be read.
             OSError: A list cannot be written.
         """
-        listing = ["sh", "-c", f"ls {task_pod.NEW_IDS}*"]
+        list_command = ["sh", "-c", f"ls {task_pod.NEW_IDS}*"]
         result = streams.run_program(
-            self.cluster, self.pod, task_pod.CONTAINER, listing, seconds=LIST_SECONDS
+            self.cluster, self.pod, task_pod.CONTAINER, list_command, seconds=LIST_SECONDS
         )
         for path in result.out.decode().split():
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._copy(path, folder / PurePosixPath(path).name, stdin)
+            self._download_file(path, folder / PurePosixPath(path).name, stdin)
 
-    def _copy(self, path: str, copy: Path, stdin: int) -> None:
-        with copy.open("xb") as file:
+    def _download_file(self, path: str, destination: Path, stdin: int) -> None:
+        with destination.open("xb") as file:
 
             def write(channel: int, data: bytes) -> None:
                 if channel == streams.STDOUT:
@@ -111,11 +111,13 @@ def task(
     archiver = cluster.get(Ref(DEPLOYMENT, name, spec.namespace))
     if archiver is None:
         raise _not_archived(cluster, spec, f"deployment/{name} does not exist")
-    servers = cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace)) if with_server else None
-    if with_server and servers is None:
+    stateful_set = (
+        cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace)) if with_server else None
+    )
+    if with_server and stateful_set is None:
         raise _not_archived(cluster, spec, f"statefulset/{spec.name} does not exist")
     ref = Ref(POD, f"{name}-{secrets.token_hex(3)}", spec.namespace)
-    manifest = task_pod.pod(ref.name, archiver, servers, environ)
+    manifest = task_pod.pod(ref.name, archiver, stateful_set, environ)
     try:
         cluster.apply(manifest)
         _await_running(cluster, ref)
@@ -127,11 +129,11 @@ def task(
 
 
 def _await_running(cluster: Cluster, ref: Ref) -> None:
-    end = time.monotonic() + START_SECONDS
+    deadline = time.monotonic() + START_SECONDS
     while (pod := cluster.get(ref)) is not None and _phase(pod) != "Running":
         if why := failure(pod):
             raise _not_started(cluster, ref, why)
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             conditions = (pod.get("status") or {}).get("conditions") or ()
             messages = (
                 condition["message"] for condition in conditions if condition.get("message")
@@ -151,9 +153,11 @@ def failure(pod: Manifest) -> str:
         *status.get("initContainerStatuses", ()),
         *status.get("containerStatuses", ()),
     ):
-        waiting, ended = (container["state"].get(kind) or {} for kind in ("waiting", "terminated"))
-        if waiting.get("reason", STARTING[0]) not in STARTING or ended.get("exitCode"):
-            state = waiting or ended
+        waiting, terminated = (
+            container["state"].get(kind) or {} for kind in ("waiting", "terminated")
+        )
+        if waiting.get("reason", STARTING[0]) not in STARTING or terminated.get("exitCode"):
+            state = waiting or terminated
             return f"{container['name']}: {state.get('reason')}: {state.get('message', '')}".strip(
                 ": \n"
             )

@@ -30,4 +30,4 @@ def readied(queue: QueueSnapshot, db: int, *, pause: bool) -> Iterator[Resolutio
     yield Resolution(db, (b"INCRBY", base + b":id", b"%d" % SPARE_IDS), why)
     if pause and not queue.is_paused:
         note = Pause(log.who(), f"{pausing.BY_RESTORE}an earlier point; {WHY}", log.now())
-        yield from (Resolution(db, words, WHY) for words in pausing.commands(queue, note))
+        yield from (Resolution(db, args, WHY) for args in pausing.commands(queue, note))

@@ -48,8 +48,8 @@ def require_unused(link: Link, address: Address) -> None:
         raise in_use(address, f"the server has keys in {', '.join(databases)}", "an empty server")
     if count_libraries(link):
         raise in_use(address, "the server has Redis functions", "an empty server")
-    end = time.monotonic() + LINGER_SECONDS
-    while other_clients and time.monotonic() < end:
+    deadline = time.monotonic() + LINGER_SECONDS
+    while other_clients and time.monotonic() < deadline:
         clock.sleep(0.1)
         other_clients = _other_clients(link, address)
     if other_clients:
@@ -60,9 +60,9 @@ def require_unused(link: Link, address: Address) -> None:
 def _other_clients(link: Link, address: Address) -> int:
     clients = link.call("CLIENT", "LIST", "TYPE", "normal")
     if isinstance(clients, ErrorReply):
-        if (counted := fallbacks.other_connections(link)) is None:
+        if (connection_count := fallbacks.other_connections(link)) is None:
             raise _not_visible(address, clients.text)
-        return counted
+        return connection_count
     return max(0, sum(" name=sentinel-" not in line for line in text(clients).splitlines()) - 1)
 
 
@@ -92,16 +92,16 @@ def require_no_eviction(link: Link, address: Address) -> None:
 
 def marked_databases(link: Link) -> dict[int, bool]:
     """Map each database marked by `restore --replace` to whether it is a staging database."""
-    marked = {}
-    for listed in keyspace.databases(link):
-        db = link.db if listed is None else listed
+    marked_dbs = {}
+    for listed_db in keyspace.databases(link):
+        db = link.db if listed_db is None else listed_db
         _selected, legacy_mark, mark = ask(
             link, [("SELECT", db), ("EXISTS", STAGING), ("GET", MARK)]
         )
         if legacy_mark or mark is not None:
-            marked[db] = bool(legacy_mark) or (isinstance(mark, bytes) and is_spare(db, mark))
+            marked_dbs[db] = bool(legacy_mark) or (isinstance(mark, bytes) and is_spare(db, mark))
     ask(link, [("SELECT", link.db)])
-    return marked
+    return marked_dbs
 
 
 def staging_databases(link: Link) -> set[int]:
@@ -111,10 +111,12 @@ def staging_databases(link: Link) -> set[int]:
 
 def leftovers(link: Link) -> list[Resolution]:
     """Return the commands that remove what an unfinished `restore --replace` has written."""
-    marked = marked_databases(link)
-    in_use = [db for db, is_unused in marked.items() if not is_unused]
-    unmarks = [Resolution(db, (b"DEL", MARK), "it is no key of the application") for db in in_use]
-    return [*drop_staging(marked.keys() - in_use), *unmarks]
+    marked_dbs = marked_databases(link)
+    in_use = [db for db, is_unused in marked_dbs.items() if not is_unused]
+    unmark_commands = [
+        Resolution(db, (b"DEL", MARK), "it is no key of the application") for db in in_use
+    ]
+    return [*drop_staging(marked_dbs.keys() - in_use), *unmark_commands]
 
 
 def count_libraries(link: Link) -> int:
@@ -151,7 +153,7 @@ def dialect_for(source: Link, target: Release | None, address: Address) -> Diale
         raise _cannot_hold(
             address, f"the backup has hash fields with an expiry, which {target} does not support"
         )
-    if target.too_old and count_libraries(source):
+    if target.is_too_old and count_libraries(source):
         raise _cannot_hold(
             address, f"the backup has Redis functions, which {target} does not support"
         )
@@ -165,7 +167,7 @@ def dialect_for(source: Link, target: Release | None, address: Address) -> Diale
                         raise _cannot_hold(
                             address, f"{problem}, which can only be copied with DUMP"
                         )
-    return Dialect(fields_expire, before_7=target.too_old)
+    return Dialect(fields_expire, before_7=target.is_too_old)
 
 
 def _cannot_hold(address: Address, why: str) -> TargetError:
@@ -201,7 +203,7 @@ class Copying:
         self._source = source
         self._target = target
         self._address = address
-        self._tell = tell
+        self._on_progress = tell
 
     def run(self, databases: Sequence[int], total: int) -> None:
         """Copy all data. On failure, delete the copied keys unless a client has changed them.
@@ -209,20 +211,20 @@ class Copying:
         Raises:
             TargetError: `target.refused`; `target.in_use`; `target.lost`.
         """
-        with ForeignChanges(self._target, self._address) as foreign, KeyLog() as log:
-            is_settled = False
+        with ForeignChanges(self._target, self._address) as external_changes, KeyLog() as log:
+            is_handled = False
             try:
-                self._copy_all(databases, total, foreign, log)
-                is_settled = True
+                self._copy_all(databases, total, external_changes, log)
+                is_handled = True
             except TargetError as error:
-                is_settled, why = True, f"{error.why}\n{self._undo(foreign, log)}"
+                is_handled, why = True, f"{error.why}\n{self._undo(external_changes, log)}"
                 raise TargetError(error.code, error.what, why=why, do=error.do) from error
             finally:
-                if not is_settled:  # interrupted
-                    self._undo(foreign, log)
+                if not is_handled:  # interrupted
+                    self._undo(external_changes, log)
 
     def _copy_all(
-        self, databases: Sequence[int], total: int, foreign: ForeignChanges, log: KeyLog
+        self, databases: Sequence[int], total: int, external_changes: ForeignChanges, log: KeyLog
     ) -> None:
         transfer = Transfer(self._source, self._target, self._address, log, self._dialect)
         keyspace_info = client.info(self._source, "keyspace")
@@ -231,18 +233,18 @@ class Copying:
         for db in databases:
             with signals.deferred():  # an unread reply would desynchronize the connection
                 transfer.select(db, db)
-            batches = transfer.batches()
+            batches = transfer.scan_batches()
             is_last = False
             while not is_last:
                 with signals.deferred():
                     keys = next(batches, ())
-                    foreign.passing.update(transfer.copy(keys))
-                    foreign_keys = foreign.lasting() if can_detect else 0
+                    external_changes.passing.update(transfer.copy(keys))
+                    changed_count = external_changes.count_changed_keys() if can_detect else 0
                 is_last = not keys
-                if foreign_keys:  # a worker would take jobs whose data is not there yet
-                    why = f"other clients changed {foreign_keys} of its keys during the restore"
+                if changed_count:  # a worker would take jobs whose data is not there yet
+                    why = f"other clients changed {changed_count} of its keys during the restore"
                     raise in_use(self._address, why, "all workers and producers stopped")
-                self._tell(CopyProgress("copying keys", log.count, total, "keys"))
+                self._on_progress(CopyProgress("copying keys", log.count, total, "keys"))
         with signals.deferred():
             self._copy_functions()  # last and atomically, so that no function has to be undone
 
@@ -252,8 +254,8 @@ class Copying:
         if self._dialect is not None or _has_stamp(self._source):  # no stamp is copied
             self._load_functions()
         elif isinstance(payload := self._source.call("FUNCTION", "DUMP"), bytes):
-            restored = self._target.call("FUNCTION", "RESTORE", payload, "APPEND")
-            require(restored, "the functions", self._address)
+            reply = self._target.call("FUNCTION", "RESTORE", payload, "APPEND")
+            require(reply, "the functions", self._address)
 
     def _load_functions(self) -> None:
         """Load the libraries from their source code: all of them, or none."""
@@ -266,26 +268,28 @@ class Copying:
             require(reply, "the functions", self._address)
             loaded.append(name)
 
-    def _undo(self, foreign: ForeignChanges, log: KeyLog) -> str:
+    def _undo(self, external_changes: ForeignChanges, log: KeyLog) -> str:
         """Delete the copied keys that no client has changed, and return a status message."""
         remaining = log.count
         try:
             for db, keys in log:
                 self._target.call("SELECT", db)
                 for start in range(0, len(keys), AT_ONCE):
-                    remaining -= self._remove(keys[start : start + AT_ONCE], foreign)
+                    remaining -= self._delete_unchanged(
+                        keys[start : start + AT_ONCE], external_changes
+                    )
         except TargetError:
             pass
         if remaining:
             return f"keys that stay there, since others may have changed them: {remaining}"
         return "what was written there is removed again"
 
-    def _remove(self, keys: Sequence[bytes], foreign: ForeignChanges) -> int:
+    def _delete_unchanged(self, keys: Sequence[bytes], external_changes: ForeignChanges) -> int:
         """Delete the keys that no other client has changed, and return the count."""
         pending = list(keys)
         while pending:
             self._target.call("WATCH", *pending)
-            changed = foreign.keys()
+            changed = external_changes.keys()
             untouched = [] if changed is None else [key for key in pending if key not in changed]
             if untouched != pending:
                 self._target.call("UNWATCH")

@@ -44,25 +44,29 @@ def maintain(request: Round) -> Outcome:
     """Run a restore test and, if it passes, take a snapshot and prune old data."""
     outcome, store = Outcome(), open_store(request.store)
     try:
-        with Link(request.server) as link:
-            _require_memory(link)
-            now_ms = prove.earlier_clock(link)
+        with Link(request.server) as conn:
+            _require_memory(conn)
+            now_ms = prove.earlier_clock(conn)
             # Lost jobs need not block snapshots: they are reported elsewhere and never pruned.
-            live = prove.measure(link, request.store, with_losses=False)
-        program, listed_at = request.policy.server, time.monotonic()
-        proof, proven = prove.restore_and_compare(live, request.store, program)
-        outcome.proven = Proven(proof)
-        if proof.differences or request.is_proof_only:
+            measurement = prove.measure(conn, request.store, with_losses=False)
+        binary, listed_at = request.policy.server, time.monotonic()
+        test_result, tested_snapshot = prove.restore_and_compare(measurement, request.store, binary)
+        outcome.proven = Proven(test_result)
+        if test_result.differences or request.is_proof_only:
             return outcome
         try:
             is_recent = time.monotonic() - listed_at < RECENT_SECONDS
-            made = snapshot.make(request.store, program, chains=live.chains if is_recent else ())
-            outcome.snapshot_offset = made.offset
-            outcome.renewed = Renewed(made.time_ms, made.size) if made.size else None
+            new_snapshot = snapshot.make(
+                request.store, binary, chains=measurement.chains if is_recent else ()
+            )
+            outcome.snapshot_offset = new_snapshot.offset
+            outcome.renewed = (
+                Renewed(new_snapshot.time_ms, new_snapshot.size) if new_snapshot.size else None
+            )
         finally:
             if request.policy.keep is not None:  # always keep the tested snapshot
-                since = min(now_ms - round(1000 * request.policy.keep), proven.time_ms)
-                outcome.removed = _prune(store, since)
+                cutoff_ms = min(now_ms - round(1000 * request.policy.keep), tested_snapshot.time_ms)
+                outcome.removed = _prune(store, cutoff_ms)
     except SturdisError as error:
         outcome.failed = MaintenanceFailed(error.what, error.why, error.do)
         if error.code in prove.DAMAGE:

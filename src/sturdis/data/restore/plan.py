@@ -81,14 +81,14 @@ def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
     Raises:
         UsageError: `usage.moment`.
     """
-    word = text.strip().lower()
-    if word == "latest":
+    value = text.strip().lower()
+    if value == "latest":
         return Latest()
-    if _LEADING_ZERO.fullmatch(word):
-        raise ambiguous_number(word)
-    if position := _POSITION.fullmatch(word):
+    if _LEADING_ZERO.fullmatch(value):
+        raise ambiguous_number(value)
+    if position := _POSITION.fullmatch(value):
         return AtOffset(int(position["offset"]), position["history"] or "")
-    if word.startswith("before:") and (kind := word.removeprefix("before:")) in ACCIDENTS:
+    if value.startswith("before:") and (kind := value.removeprefix("before:")) in ACCIDENTS:
         return BeforeFlush() if kind == "flushall" else BeforeAccident(kind)
     try:
         return AtTime(times.parse(text, now_ms))
@@ -199,8 +199,8 @@ def select(
         case UpTo(offset=offset, histories=histories):
             for chain in reversed(restorable):
                 end = min(offset, end_of(chain).offset)
-                known = tuple(histories_at(chain, end))  # truncated if only the name is intact
-                if any(history.startswith(known) for history in histories):
+                known_ids = tuple(histories_at(chain, end))  # truncated if only the name is intact
+                if any(history.startswith(known_ids) for history in histories):
                     return _at_offset(chain, end, is_last=chain is restorable[-1])
             raise no_moment(
                 "the backup has no data from this server",
@@ -209,94 +209,101 @@ def select(
 
 
 def _at_time(restorable: Sequence[Chain], time_ms: int, end_of: EndOf) -> Selection:
-    begun = [chain for chain in restorable if chain.snapshots[0].time_ms <= time_ms]
-    if not begun:
+    started_chains = [chain for chain in restorable if chain.snapshots[0].time_ms <= time_ms]
+    if not started_chains:
         first = shown_time(restorable[0].snapshots[0].time_ms)
         raise no_moment(f"the backup starts at {first}", f"pass --to {first} or a later time")
-    chain, is_last = begun[-1], begun[-1] is restorable[-1]
-    snapshot = [place for place in chain.snapshots if place.time_ms <= time_ms][-1]
-    objects = [stored for stored in chain.segments if stored.place.time_ms < time_ms]
-    following = next((entry for entry in chain.segments if entry.place.time_ms >= time_ms), None)
-    selection = _selection(chain, snapshot, objects, following)
-    if following is None and not is_last and time_ms > (end := end_of(chain)).time_ms:
-        later = shown_time(restorable[len(begun)].snapshots[0].time_ms)
-        before = shown_time(end.time_ms)
+    chain, is_last = started_chains[-1], started_chains[-1] is restorable[-1]
+    snapshot = [candidate for candidate in chain.snapshots if candidate.time_ms <= time_ms][-1]
+    objects = [segment for segment in chain.segments if segment.place.time_ms < time_ms]
+    next_segment = next((entry for entry in chain.segments if entry.place.time_ms >= time_ms), None)
+    selection = _selection(chain, snapshot, objects, next_segment)
+    if next_segment is None and not is_last and time_ms > (end := end_of(chain)).time_ms:
+        gap_end = shown_time(restorable[len(started_chains)].snapshots[0].time_ms)
+        gap_start = shown_time(end.time_ms)
         raise no_moment(
-            f"nothing was backed up between {before} and {later}",
-            f"pass --to {before} or --to {later}",
+            f"nothing was backed up between {gap_start} and {gap_end}",
+            f"pass --to {gap_start} or --to {gap_end}",
         )
     return replace(selection, reaches_end=selection.reaches_end and is_last, until_ms=time_ms)
 
 
 def _chain_with_position(
-    restorable: Sequence[Chain], wanted: AtOffset, end_of: EndOf, histories_at: HistoriesAt
+    restorable: Sequence[Chain], requested: AtOffset, end_of: EndOf, histories_at: HistoriesAt
 ) -> Chain:
     """Return the newest backup chain that contains the given position.
 
     Raises:
         ArchiveError: `archive.moment`: there is none, or several histories have the offset.
     """
-    offset = wanted.offset
-    containing = [
+    offset = requested.offset
+    candidates = [
         chain
         for chain in restorable
         if chain.snapshots[0].offset <= offset
         and (offset <= chain.last.offset or offset <= end_of(chain).offset)
     ]
-    if containing and (wanted.history or len(containing) > 1):
+    if candidates and (requested.history or len(candidates) > 1):
         histories = {
-            chain.name: _with_prefix(histories_at(chain, offset), wanted) for chain in containing
+            chain.name: _with_prefix(histories_at(chain, offset), requested) for chain in candidates
         }
-        containing = [chain for chain in containing if histories[chain.name]]
-        if containing and not set.intersection(*(histories[chain.name] for chain in containing)):
-            named = sorted(
-                {layout.position(min(histories[chain.name]), offset) for chain in containing}
+        candidates = [chain for chain in candidates if histories[chain.name]]
+        if candidates and not set.intersection(*(histories[chain.name] for chain in candidates)):
+            positions = sorted(
+                {layout.position(min(histories[chain.name]), offset) for chain in candidates}
             )
             raise no_moment(
-                (f"offset {offset} occurs {len(named)} times in the backup, due to restarts"),
-                "pass " + " or ".join(f"--to {position}" for position in named),
+                (f"offset {offset} occurs {len(positions)} times in the backup, due to restarts"),
+                "pass " + " or ".join(f"--to {position}" for position in positions),
             )
-    if containing:
-        return containing[-1]
+    if candidates:
+        return candidates[-1]
     ranges = (
         f"{layout.position(chain.history, chain.snapshots[0].offset)} to {chain.last.offset}"
         for chain in restorable[-3:]
     )
-    position = layout.position(wanted.history, offset) if wanted.history else f"offset {offset}"
+    position = (
+        layout.position(requested.history, offset) if requested.history else f"offset {offset}"
+    )
     raise no_moment(
         f"{position} is not in the backup",
         f"use a position within the most recent ranges: {', '.join(ranges)}",
     )
 
 
-def _with_prefix(histories: Collection[str], wanted: AtOffset) -> set[str]:
-    return {history for history in histories if history.startswith(wanted.history)}
+def _with_prefix(histories: Collection[str], requested: AtOffset) -> set[str]:
+    return {history for history in histories if history.startswith(requested.history)}
 
 
 def _at_offset(chain: Chain, offset: int, *, is_last: bool) -> Selection:
-    snapshot = [place for place in chain.snapshots if place.offset <= offset][-1]
-    objects = [stored for stored in chain.segments if stored.place.offset < offset]
-    following = next((entry for entry in chain.segments if entry.place.offset >= offset), None)
-    selection = _selection(chain, snapshot, objects, following)
+    snapshot = [candidate for candidate in chain.snapshots if candidate.offset <= offset][-1]
+    objects = [segment for segment in chain.segments if segment.place.offset < offset]
+    next_segment = next((entry for entry in chain.segments if entry.place.offset >= offset), None)
+    selection = _selection(chain, snapshot, objects, next_segment)
     return replace(selection, reaches_end=selection.reaches_end and is_last, until_offset=offset)
 
 
 def _selection(
-    chain: Chain, snapshot: Place, objects: Sequence[SegmentObject], following: SegmentObject | None
+    chain: Chain,
+    snapshot: Place,
+    objects: Sequence[SegmentObject],
+    next_segment: SegmentObject | None,
 ) -> Selection:
     """Select a snapshot and the segments after it, checking that none is missing.
 
     Raises:
         ArchiveError: `archive.moment`: one of them is missing.
     """
-    needed = tuple(stored for stored in objects if stored.behind > snapshot.number)
-    number, known = snapshot.number, snapshot
-    for stored in (*needed, *((following,) if following else ())):
-        if stored.number > number:
+    required_objects = tuple(
+        segment for segment in objects if segment.next_number > snapshot.number
+    )
+    number, last_intact = snapshot.number, snapshot
+    for segment in (*required_objects, *((next_segment,) if next_segment else ())):
+        if segment.number > number:
             why = f"segment {number} of {chain.name} is missing"
-            raise AfterDamageError(why, known.time_ms).about(chain.name)
-        number, known = stored.behind, stored.place
-    return Selection(chain, snapshot, needed, reaches_end=following is None)
+            raise AfterDamageError(why, last_intact.time_ms).about(chain.name)
+        number, last_intact = segment.next_number, segment.place
+    return Selection(chain, snapshot, required_objects, reaches_end=next_segment is None)
 
 
 class AfterDamageError(ArchiveError):
@@ -368,9 +375,9 @@ def scratch_server(
     """
 
     def rank(server: Server) -> tuple[bool, bool, bool]:
-        knows = archived is not None and servers.can_read(server, archived)
+        supports_commands = archived is not None and servers.can_read(server, archived)
         is_accepted = target is None or servers.accepts_dump(target, server)
-        is_same = archived is not None and knows and servers.can_read(archived, server)
-        return knows, is_accepted, is_same
+        is_same = archived is not None and supports_commands and servers.can_read(archived, server)
+        return supports_commands, is_accepted, is_same
 
     return max(able, key=rank)

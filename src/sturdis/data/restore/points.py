@@ -69,18 +69,18 @@ class AmbiguousError(UsageError):
     """Raised when several bulk deletions match. `choices` lists them, oldest first."""
 
     def __init__(self, choices: Sequence[Resolved], option: str = "") -> None:
-        accidents = [choice.accident for choice in choices if choice.accident]
+        deletions = [choice.accident for choice in choices if choice.accident]
         lines = [
-            f"--to {accident.position}{option}  {times.shown(accident.time_ms)}  {accident}"
-            for accident in accidents[-SHOWN:]
+            f"--to {deletion.position}{option}  {times.shown(deletion.time_ms)}  {deletion}"
+            for deletion in deletions[-SHOWN:]
         ]
-        earlier = (
-            [f"`{sturdis()} archive log --accidents` lists all"] if len(accidents) > SHOWN else []
+        footer = (
+            [f"`{sturdis()} archive log --accidents` lists all"] if len(deletions) > SHOWN else []
         )
         super().__init__(
             "usage.moment",
-            f"{len(accidents):,} bulk deletions match, so nothing was restored",
-            why="\n".join(lines + earlier),
+            f"{len(deletions):,} bulk deletions match, so nothing was restored",
+            why="\n".join(lines + footer),
             do=f"run the command again with the --to{option} of the deletion that you mean",
         )
         self.choices = choices
@@ -111,24 +111,24 @@ def resolve(
             if len(choices) > 1:
                 raise AmbiguousError(choices)
             return choices[0]
-        index, passed = flushes.choose(
+        index, skipped_flushes = flushes.choose(
             [choice.accident for choice in choices if choice.accident],
             deleted_jobs,
             lambda: empty_flushes(store, restorable, tell),
         )
-        return replace(choices[index], other_flushes=tuple(passed))
+        return replace(choices[index], other_flushes=tuple(skipped_flushes))
     restorable = [chain for chain in chains if chain.snapshots]
     if isinstance(wanted, AtOffset) and not wanted.history and restorable:
-        is_held = any(
+        has_offset = any(
             chain.snapshots[0].offset <= wanted.offset
             and (wanted.offset <= chain.last.offset or wanted.offset <= _end(store, chain).offset)
             for chain in restorable
         )
-        covered = range(restorable[0].snapshots[0].time_ms, clock.now_ms() + 1)
-        wanted = plan.number_as_point(wanted.offset, is_held=is_held, times_ms=covered)
+        time_range = range(restorable[0].snapshots[0].time_ms, clock.now_ms() + 1)
+        wanted = plan.number_as_point(wanted.offset, is_held=has_offset, times_ms=time_range)
     if isinstance(wanted, AtTime):
-        point, doubt = clock_steps.correct(store, restorable, wanted)
-        return Resolved(point, doubt=doubt)
+        point, warning = clock_steps.correct(store, restorable, wanted)
+        return Resolved(point, doubt=warning)
     return Resolved(wanted)
 
 
@@ -150,8 +150,10 @@ def refuse_time_of_day(store: Store, chains: Sequence[Chain], text: str) -> None
 def _is_boundary(store: Store, chain: Chain, offset: int) -> bool:
     if any(place.offset == offset for place in chain.snapshots):
         return True
-    near = [stored for stored in chain.segments if stored.place.offset < offset][-1:]
-    for segment in segments.read_segments(store, chain, near):
+    preceding = [
+        segment_object for segment_object in chain.segments if segment_object.place.offset < offset
+    ][-1:]
+    for segment in segments.read_segments(store, chain, preceding):
         if segment.head.start < offset <= segment.head.end:
             pending, size = wire.Pending(0, 0), segment.prefix + offset - segment.head.start
             pending.feed(segment.body[:size])
@@ -227,12 +229,12 @@ def with_progress(
 def _before(
     store: Store,
     restorable: Sequence[Chain],
-    wanted: BeforeFlush | BeforeAccident,
+    requested: BeforeFlush | BeforeAccident,
     queues: Collection[Queue],
-    tell: Tell,
+    on_progress: Tell,
 ) -> list[Resolved]:
     """Return the point before each matching deletion, oldest first, or raise if none match."""
-    matches, damaged = search(store, restorable, wanted, queues, tell)
+    matches, damaged = search(store, restorable, requested, queues, on_progress)
 
     gaps_from = cache(lambda number: gaps_between(store, restorable[number:]))
 
@@ -245,7 +247,7 @@ def _before(
         for number, event in matches
     ]
     if not choices:
-        raise none_fits(wanted, queues, gaps_after(0, 0))
+        raise none_fits(requested, queues, gaps_after(0, 0))
     return choices
 
 
@@ -276,22 +278,30 @@ def search(
     for number, chain in enumerate(whole):
         skipped: list[SegmentObject] = []
         read = partial(_read, store, skipped, tell, "searching the archive")
-        traces = index.traces(chain, read, bases, flushes_only=flushes_only)
+        traces = index.iter_traces(chain, read, bases, flushes_only=flushes_only)
         # A flush is not counted here: that would take as long as the restore.
-        events = grouped(index.counted(chain, traces, {"del"} & {*kinds}))
-        fitting = (event for event in events if event.kind in kinds)
-        matches += [(number, event) for event in fitting if not queues or hits(event, queues)]
-        for stored in dict.fromkeys(skipped):
-            after = (entry.place for entry in chain.segments if entry.number > stored.number)
-            damaged.append(Gap(stored.place.time_ms, next(after, stored.place).time_ms, None))
+        events = grouped(index.add_job_counts(chain, traces, {"del"} & {*kinds}))
+        matching_events = (event for event in events if event.kind in kinds)
+        matches += [
+            (number, event) for event in matching_events if not queues or hits(event, queues)
+        ]
+        for segment_object in dict.fromkeys(skipped):
+            after = (
+                entry.place for entry in chain.segments if entry.number > segment_object.number
+            )
+            damaged.append(
+                Gap(segment_object.place.time_ms, next(after, segment_object.place).time_ms, None)
+            )
     return matches, damaged
 
 
 def _read(
-    store: Store, skipped: list[SegmentObject], tell: Tell, doing: str, chain: Chain
+    store: Store, skipped: list[SegmentObject], on_progress: Tell, description: str, chain: Chain
 ) -> Iterator[Segment]:
-    total = sum(stored.count for stored in chain.segments)
-    return with_progress(segments.read_intact(store, chain, skipped.append), total, tell, doing)
+    total = sum(segment_object.count for segment_object in chain.segments)
+    return with_progress(
+        segments.read_intact(store, chain, skipped.append), total, on_progress, description
+    )
 
 
 def empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[flushes.Identity]:
@@ -300,7 +310,7 @@ def empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[
     for chain in whole:
         skipped: list[SegmentObject] = []
         read = partial(_read, store, skipped, tell, "looking for the jobs that each flush deleted")
-        traces = index.traces(chain, read, flushes_only=True)
+        traces = index.iter_traces(chain, read, flushes_only=True)
         offsets = [
             trace.offset
             for trace in traces

@@ -14,8 +14,8 @@ def of_backup(backup: Backup, target: TargetRequest, program: str | None, tell: 
     """Restore the latest point to a temporary server, compare it, and save the result."""
     if isinstance(backup, ExportsBackup):
         return backup.prove(target, program)
-    proof = prove(target, str(backup.store), program, tell)
-    keys, jobs = units.counted(proof.keys, "key"), units.counted(proof.jobs, "job")
-    passed = f"{keys}, {jobs} in {units.counted(proof.queues, 'queue')}, at {proof.position}"
-    description = "the restored data does not match the server" if proof.differences else passed
-    return Proven(proof.differences, description, msgspec.to_builtins(proof))
+    result = prove(target, str(backup.store), program, tell)
+    keys, jobs = units.counted(result.keys, "key"), units.counted(result.jobs, "job")
+    summary = f"{keys}, {jobs} in {units.counted(result.queues, 'queue')}, at {result.position}"
+    description = "the restored data does not match the server" if result.differences else summary
+    return Proven(result.differences, description, msgspec.to_builtins(result))

@@ -74,7 +74,7 @@ class Measured(Struct, frozen=True):
     chains: tuple[Chain, ...] = ()
     """The backup's chains, listed after the backup process acknowledged this position."""
 
-    def shows_sound_archive(self, proof: Proof) -> bool:
+    def is_backup_valid(self, proof: Proof) -> bool:
         """Return whether the test restore passed, apart from the server's own losses."""
         return proof.differences == self.losses
 
@@ -94,10 +94,10 @@ def prove(
         ArchiveError: `archive.behind` if the backup is not receiving the server's writes.
         SturdisError: The server is unreachable, or the backup cannot be restored.
     """
-    reached = at_address(target, reads_only=True)
-    reached.require_one_server("archive prove", status.FOR_A_CLUSTER)
+    live_server = at_address(target, reads_only=True)
+    live_server.require_one_server("archive prove", status.FOR_A_CLUSTER)
     encryption.require_key_early(open_store(address))
-    return prove_at(reached.address, address, server, tell)
+    return prove_at(live_server.address, address, server, tell)
 
 
 def prove_at(
@@ -109,14 +109,16 @@ def prove_at(
         SturdisError: As for `prove`.
     """
     with Link(source) as link:
-        live = measure(link, address)
+        measurement = measure(link, address)
     try:
-        return restore_and_compare(live, address, server, tell)[0]
+        return restore_and_compare(measurement, address, server, tell)[0]
     except DataError as error:
         if error.code == "data.newer_server":  # `status` must not pass after that
-            failed = replace(_proof(live, (f"{error.what}: {error.why}",)), lacks_server=True)
+            failed_result = replace(
+                _proof(measurement, (f"{error.what}: {error.why}",)), lacks_server=True
+            )
             with suppress(ArchiveError):
-                _store(open_store(address), failed)
+                _store(open_store(address), failed_result)
         raise
 
 
@@ -129,11 +131,11 @@ def restore_and_compare(
         SturdisError: As for `prove`.
     """
     try:
-        restoring = Restoring(RestoreRequest(address, live.place, server), tell, chains=live.chains)
-        with as_it_was(restoring, for_any_user=True) as (fetched, scratch):
+        restore = Restoring(RestoreRequest(address, live.place, server), tell, chains=live.chains)
+        with as_it_was(restore, for_any_user=True) as (fetched, temp_server):
             require_whole(fetched)
-            require_loaded(scratch)
-            return compare(live, scratch.link, restoring.store), restoring.selection.snapshot
+            require_loaded(temp_server)
+            return compare(live, temp_server.link, restore.store), restore.selection.snapshot
     except ArchiveError as error:
         if advice := record_failure(live, open_store(address), error):
             error.do = f"{advice}\nTo restore in the meantime, {error.do}"
@@ -144,9 +146,11 @@ def record_failure(live: Measured, store: Store, error: ArchiveError) -> str:
     """Record a failed test if the damage is confirmed, and return advice or an empty string."""
     if (recheck := damage.recheck_after(store, error)) is None:
         return ""
-    failed = replace(_proof(live, (str(recheck.damage),)), damaged_chain=recheck.damage.chain)
+    failed_result = replace(
+        _proof(live, (str(recheck.damage),)), damaged_chain=recheck.damage.chain
+    )
     with suppress(ArchiveError):
-        _store(store, failed)
+        _store(store, failed_result)
     return recheck.advice
 
 
@@ -161,7 +165,7 @@ def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
     """
     try:
         counted_queues = _queues(link)
-        place, counted, info = _count(link, counted_queues)
+        position, counts, info = _count(link, counted_queues)
     except RefusedError as error:
         raise TargetError(
             "target.not_allowed",
@@ -176,13 +180,17 @@ def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
     store = open_store(address)
     seconds = STORED_SECONDS + status.patience(lease.read(store)) - status.STORED_WITHIN
     coverage = status.await_coverage(store, link, info, seconds)
-    if (behind := place.offset - (coverage.acknowledged or 0)) > 0:
-        raise _behind(address, f"{behind} bytes were not backed up within {seconds:.0f}s")
+    if (lag_bytes := position.offset - (coverage.acknowledged or 0)) > 0:
+        raise _behind(address, f"{lag_bytes} bytes were not backed up within {seconds:.0f}s")
     # Matching counts alone would miss a truncated backup or a server that has lost its keys.
-    shrunk = shrinkage.find(store, coverage.chains) if with_losses else None
-    losses = (f"{shrunk}: {shrunk.advice(str(store), str(link.address))}",) if shrunk else ()
+    key_loss = shrinkage.find(store, coverage.chains) if with_losses else None
+    losses = (
+        (f"{key_loss}: {key_loss.format_advice(str(store), str(link.address))}",)
+        if key_loss
+        else ()
+    )
     problems = (coverage.lacking,) if coverage.lacking else ()
-    return Measured(counted_queues, place, counted, problems, losses, coverage.chains)
+    return Measured(counted_queues, position, counts, problems, losses, coverage.chains)
 
 
 def _behind(address: str, why: str, do: str = "") -> ArchiveError:
@@ -212,20 +220,20 @@ def earlier_clock(live: Link) -> int:
 
 def compare(live: Measured, restored: Link, store: Store) -> Proof:
     """Compare a server that was restored to the measured offset, and store the result."""
-    _place, counted, _info = _count(restored, live.queues)
-    proof = _proof(live, _differences(live.queues, live.counted, counted))
-    if proof.differences or not live.problems:  # `status` detects these problems directly
-        proof = _store(store, proof)
-    return replace(proof, differences=(*proof.differences, *live.problems, *live.losses))
+    _position, counts, _info = _count(restored, live.queues)
+    result = _proof(live, _differences(live.queues, live.counted, counts))
+    if result.differences or not live.problems:  # `status` detects these problems directly
+        result = _store(store, result)
+    return replace(result, differences=(*result.differences, *live.problems, *live.losses))
 
 
-def _store(store: Store, proof: Proof) -> Proof:
+def _store(store: Store, result: Proof) -> Proof:
     """Store a result so that it sorts last, even if the previous one has a future time."""
     with suppress(ArchiveError):
-        if (last := segments.last_proof(store)) and last.time_ms >= proof.time_ms:
-            proof = replace(proof, time_ms=last.time_ms + 1)
-    segments.store_proof(store, proof)
-    return proof
+        if (last := segments.last_proof(store)) and last.time_ms >= result.time_ms:
+            result = replace(result, time_ms=last.time_ms + 1)
+    segments.store_proof(store, result)
+    return result
 
 
 def _proof(live: Measured, differences: Sequence[str]) -> Proof:
@@ -236,30 +244,34 @@ def _proof(live: Measured, differences: Sequence[str]) -> Proof:
 
 def _queues(link: Link) -> list[Queue]:
     """Return up to `MOST_QUEUES` queues of all databases."""
-    every = (queue for _db, names in queues.every_queue(link) for queue in names)
-    return list(islice(every, MOST_QUEUES))
+    all_queues = (queue for _db, names in queues.every_queue(link) for queue in names)
+    return list(islice(all_queues, MOST_QUEUES))
 
 
 def _count(link: Link, counted_queues: Sequence[Queue]) -> tuple[UpTo, Counted, Mapping[str, str]]:
     """Return the offset, the counts and INFO replication, all from one transaction."""
-    counting: list[Command] = []
+    count_commands: list[Command] = []
     for queue in counted_queues:
-        counting.append(("SELECT", queue.db or 0))
-        counting += [(state.count, queue.key(state.part)) for state in STATES]
+        count_commands.append(("SELECT", queue.db or 0))
+        count_commands += [(state.count, queue.key(state.part)) for state in STATES]
     infos: list[Command] = [("INFO", "replication"), ("INFO", "keyspace")]
-    *_queued, answers = ask(link, [("MULTI",), *infos, *counting, ("EXEC",)])
-    replication, keyspace, *counts = answers if isinstance(answers, tuple) else ()
+    *_queued, results = ask(link, [("MULTI",), *infos, *count_commands, ("EXEC",)])
+    replication, keyspace, *counts = results if isinstance(results, tuple) else ()
     ask(link, [("SELECT", link.db)])
     parts = {name: replies.parts(value) for name, value in _fields(keyspace).items()}
-    lasting = {
+    persistent_keys = {
         name: replies.number(fields, "keys") - replies.number(fields, "expires")
         for name, fields in parts.items()
     }
     jobs = tuple(count for count in counts if isinstance(count, int))
     info = _fields(replication)
     histories = info.get("master_replid", ""), info.get("master_replid2", "")
-    place = UpTo(replies.number(info, "master_repl_offset"), histories)
-    return place, Counted({name: count for name, count in lasting.items() if count}, jobs), info
+    position = UpTo(replies.number(info, "master_repl_offset"), histories)
+    return (
+        position,
+        Counted({name: count for name, count in persistent_keys.items() if count}, jobs),
+        info,
+    )
 
 
 def _fields(reply: Reply) -> Mapping[str, str]:
@@ -274,8 +286,8 @@ def _differences(counted_queues: Sequence[Queue], live: Counted, restored: Count
         for name in names
         if live.lasting.get(name) != restored.lasting.get(name)
     ]
-    places = [(queue, state) for queue in counted_queues for state in STATES]
-    pairs = zip(places, live.jobs, restored.jobs, strict=True)
+    queue_states = [(queue, state) for queue in counted_queues for state in STATES]
+    pairs = zip(queue_states, live.jobs, restored.jobs, strict=True)
     return differences + [
         f"{queue}: {live_jobs} jobs {state.name} on the server, {restored_jobs} restored"
         for (queue, state), live_jobs, restored_jobs in pairs

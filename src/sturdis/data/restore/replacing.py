@@ -92,45 +92,48 @@ def replace_data(
         TargetError: `target.refused`, or the server is unreachable.
         SturdisError: See `restore`.
     """
-    reached = at_address(target, redis_url=True)
-    reached.require_one_server("restore", "restore a single queue: --queue QUEUE")
-    reached.require_master("restore")
-    store, address = open_store(request.store), reached.address
+    connected = at_address(target, redis_url=True)
+    connected.require_one_server("restore", "restore a single queue: --queue QUEUE")
+    connected.require_master("restore")
+    store, address = open_store(request.store), connected.address
     with _connected(address, store) as server:
         live.require_no_eviction(server.link, address)
         server.require_archived()
-        release = live.release_at(server.link)
+        version = live.release_at(server.link)
         if request.pause is None and server.keys():  # workers go on while the archive is loaded
             request = dataclasses.replace(request, pause=True)
-    with run.temporary_restore(request, tell, release) as (loaded, scratch), run.about_target():
-        restored = replace(loaded, place=str(address), described=reached.described)
-        dialect = live.dialect_for(scratch.link, release, address)
+    with run.temporary_restore(request, tell, version) as (loaded, temp_server), run.about_target():
+        restored = replace(loaded, place=str(address), described=connected.description)
+        dialect = live.dialect_for(temp_server.link, version, address)
         with _connected(address, store) as server:
-            planned, keys = server.plan(_contents(scratch.link)), sum(server.keys().values())
-            server.require_allowed(swap.commands(planned, ()))  # before a full server is emptied
-        replacement = Replacement(restored, keys, planned.empties_first)
+            swap_plan, key_count = (
+                server.plan_swap(_contents(temp_server.link)),
+                sum(server.keys().values()),
+            )
+            server.require_allowed(swap.commands(swap_plan, ()))  # before a full server is emptied
+        replacement = Replacement(restored, key_count, swap_plan.empties_first)
         if not agree(replacement):
             return replacement
         with _connected(address, store) as server:
-            undo = server.empty(on_undo) if planned.empties_first else None
-            with server.staging(planned):
-                server.stage(planned, scratch.link, dialect, tell, loaded.keys)
-                before = server.swap_in(planned, scratch.link)
-        return replace(replacement, undo=undo or before)
+            undo = server.flush_all(on_undo) if swap_plan.empties_first else None
+            with server.reserve_spare_databases(swap_plan):
+                server.stage_keys(swap_plan, temp_server.link, dialect, tell, loaded.keys)
+                previous_position = server.swap_in(swap_plan, temp_server.link)
+        return replace(replacement, undo=undo or previous_position)
 
 
 @contextmanager
 def _connected(address: Address, store: Store) -> Iterator["_LiveServer"]:
-    with Link(address, reply_seconds=REPLY_SECONDS) as link:
-        yield _LiveServer(link, store)
+    with Link(address, reply_seconds=REPLY_SECONDS) as conn:
+        yield _LiveServer(conn, store)
 
 
 class _LiveServer:
     """A connection to the server whose data is being replaced, with its backup location."""
 
-    def __init__(self, link: Link, store: Store) -> None:
-        self.link, self._store = link, store
-        self._address = link.address
+    def __init__(self, conn: Link, store: Store) -> None:
+        self.link, self._store = conn, store
+        self._address = conn.address
         self._token = secrets.token_hex(8).encode()
         """Distinguishes our staging databases from those of a concurrent restore."""
 
@@ -139,7 +142,7 @@ class _LiveServer:
         staged = live.staging_databases(self.link)
         return {db: count for db, count in _contents(self.link).keys.items() if db not in staged}
 
-    def plan(self, restored: Contents) -> Swap:
+    def plan_swap(self, restored: Contents) -> Swap:
         """Plan how to replace the server's data with `restored`."""
         setting = self.link.call("CONFIG", "GET", "databases")
         require(setting, "CONFIG GET databases", self._address)
@@ -158,25 +161,27 @@ class _LiveServer:
         """
         info = _info(self.link, "replication")
         offset = replies.number(info, "master_repl_offset")
-        histories = info.get("master_replid", ""), info.get("master_replid2", "")
+        replication_ids = info.get("master_replid", ""), info.get("master_replid2", "")
         try:
-            self._await_archiver(offset)
+            self._wait_for_archiver(offset)
             if status.count_archivers(self.link) > 1:  # the first to reply may use another location
                 coverage = status.await_coverage(self._store, self.link, info, ARCHIVED_SECONDS)
                 if coverage.lacking:
                     raise no_moment(coverage.lacking, "wait for the backup process to catch up")
-            now = run.choose(self._store, segments.chains(self._store), UpTo(offset, histories))
-            if known_damage := damage.recorded(self._store, now.chain):
+            selection = run.choose(
+                self._store, segments.chains(self._store), UpTo(offset, replication_ids)
+            )
+            if known_damage := damage.recorded(self._store, selection.chain):
                 raise no_moment(str(known_damage), damage.RECORDED)
         except ArchiveError as error:
             if error.code not in ("archive.behind", "archive.moment"):
                 raise
             if self.keys() or live.count_libraries(self.link):
-                raise self._not_archived(error.why) from error
+                raise self._not_archived_error(error.why) from error
             return False
         return True
 
-    def empty(self, on_undo: Callable[[str], None]) -> str:
+    def flush_all(self, on_undo: Callable[[str], None]) -> str:
         """Delete all keys. Pass the position before the flush to `on_undo`, and return it."""
         self.require_archived()
         with signals.deferred():
@@ -190,30 +195,30 @@ class _LiveServer:
         return _position(info)
 
     @contextmanager
-    def staging(self, planned: Swap) -> Iterator[None]:
+    def reserve_spare_databases(self, planned: Swap) -> Iterator[None]:
         """Mark the spare databases as in use, and on exit flush any that were not swapped in."""
         spares = planned.spares.values()
         if set(spares) & set(self.keys()):
             raise _spare_taken(self._address)
         try:
             self._run(swap.flushes(live.staging_databases(self.link)))
-            self._run(self._marks({spare: spare for spare in spares}))
+            self._run(self._build_marker_commands({spare: spare for spare in spares}))
             yield
         finally:  # after the swap no mark is left
-            with signals.ignored(), suppress(SturdisError), Link(self._address) as link:
-                link.call_all(swap.flushes(self._marked_by_us(link, spares)))
-                link.call_all(swap.unmarks(self._marked_by_us(link, planned.spares)))
+            with signals.ignored(), suppress(SturdisError), Link(self._address) as conn:
+                conn.call_all(swap.flushes(self._find_marked_databases(conn, spares)))
+                conn.call_all(swap.unmarks(self._find_marked_databases(conn, planned.spares)))
 
-    def stage(
+    def stage_keys(
         self, planned: Swap, source: Link, dialect: Dialect | None, tell: Tell, total: int
     ) -> None:
         """Copy all keys into the spare databases."""
-        pace = self._pacing()
+        pace = self._throttle()
         with KeyLog() as log:
             transfer = Transfer(source, self.link, self._address, log, dialect)
             for db, spare in planned.spares.items():
                 transfer.select(db, spare)
-                for keys in transfer.batches():
+                for keys in transfer.scan_batches():
                     transfer.copy(keys)
                     tell(CopyProgress("copying keys", log.count, total, "keys"))
                     next(pace)
@@ -229,8 +234,8 @@ class _LiveServer:
         self.require_allowed(follow_up)
         with signals.deferred():
             # after the swap, these mark the old keys as spare
-            self._run(self._marks(planned.spares))
-            position = self._exchange(planned)
+            self._run(self._build_marker_commands(planned.spares))
+            position = self._swap_databases(planned)
             try:
                 self._run(follow_up)
             except TargetError as error:
@@ -241,41 +246,41 @@ class _LiveServer:
                 raise
         return position if is_archived else None
 
-    def _exchange(self, planned: Swap) -> str:
+    def _swap_databases(self, swap_plan: Swap) -> str:
         """Swap the databases and return the replication position just before the swap.
 
         The commands are sent in one small packet instead of a transaction. The server runs every
         command it has read from one client before it serves the next.
         """
-        spares, exchanges = list(planned.spares.values()), swap.exchanges(planned)
-        if len(self._marked_by_us(self.link, spares)) != len(spares):
+        spares, exchanges = list(swap_plan.spares.values()), swap.exchanges(swap_plan)
+        if len(self._find_marked_databases(self.link, spares)) != len(spares):
             raise _spare_taken(self._address)
         reads = _mark_reads(spares)
-        answers = self.link.call_all([*reads, ("INFO", "replication"), *exchanges])
-        marks, (info, *results) = answers[1 : len(reads) : 2], answers[len(reads) :]
+        responses = self.link.call_all([*reads, ("INFO", "replication"), *exchanges])
+        marks, (info, *results) = responses[1 : len(reads) : 2], responses[len(reads) :]
         done = [
             command for command, result in zip(exchanges, results, strict=True) if result == b"OK"
         ]
-        if done == exchanges and all(map(self._is_our_mark, marks)):
+        if done == exchanges and all(map(self._is_own_marker, marks)):
             return _position(info)
         self._run(done)  # swap back
         for result in results:
             require(result, _REPLACEMENT, self._address)
         raise _spare_taken(self._address)
 
-    def _marks(self, spares: Mapping[int, int]) -> list[Command]:
+    def _build_marker_commands(self, spares: Mapping[int, int]) -> list[Command]:
         """Return the commands that set `swap.MARK` in each database, naming `spares[db]`."""
         commands: list[Command] = []
         for db, spare in spares.items():
             commands += [("SELECT", db), ("SET", swap.MARK, swap.mark(spare, self._token))]
         return commands
 
-    def _marked_by_us(self, link: Link, databases: Collection[int]) -> list[int]:
+    def _find_marked_databases(self, conn: Link, databases: Collection[int]) -> list[int]:
         """Return the databases that carry this restore's mark."""
-        marks = link.call_all(_mark_reads(databases))[1::2]
-        return [db for db, mark in zip(databases, marks, strict=True) if self._is_our_mark(mark)]
+        marks = conn.call_all(_mark_reads(databases))[1::2]
+        return [db for db, mark in zip(databases, marks, strict=True) if self._is_own_marker(mark)]
 
-    def _is_our_mark(self, mark: Reply) -> bool:
+    def _is_own_marker(self, mark: Reply) -> bool:
         return isinstance(mark, bytes) and mark.endswith(self._token)
 
     def require_allowed(self, commands: list[Command]) -> None:
@@ -289,30 +294,32 @@ class _LiveServer:
 
     def _run(self, commands: list[Command]) -> None:
         with signals.deferred():
-            answers = self.link.call_all(commands)
-        for reply in answers:
+            responses = self.link.call_all(commands)
+        for reply in responses:
             require(reply, _REPLACEMENT, self._address)
 
-    def _pacing(self) -> Iterator[None]:
+    def _throttle(self) -> Iterator[None]:
         """Throttle staging so that it stays about one second ahead of the backup process."""
         offset, due = 0, 0.0
         while True:
             if time.monotonic() >= due:
                 if status.await_stored(self.link, 0, 0) is not None:  # it has an archiver
-                    self._await_archiver(offset)
+                    self._wait_for_archiver(offset)
                 offset = replies.number(_info(self.link, "replication"), "master_repl_offset")
                 due = time.monotonic() + PACE_SECONDS
             yield
 
-    def _await_archiver(self, offset: int) -> None:
-        stored = status.await_stored(self.link, offset, ARCHIVED_SECONDS)
-        if stored is None:
-            raise self._not_archived("no backup process is connected to the server")
-        if stored < offset:
-            late = f"{offset - stored} bytes were not backed up within {ARCHIVED_SECONDS:.0f}s"
-            raise self._not_archived(late)
+    def _wait_for_archiver(self, offset: int) -> None:
+        stored_offset = status.await_stored(self.link, offset, ARCHIVED_SECONDS)
+        if stored_offset is None:
+            raise self._not_archived_error("no backup process is connected to the server")
+        if stored_offset < offset:
+            reason = (
+                f"{offset - stored_offset} bytes were not backed up within {ARCHIVED_SECONDS:.0f}s"
+            )
+            raise self._not_archived_error(reason)
 
-    def _not_archived(self, why: str) -> ArchiveError:
+    def _not_archived_error(self, why: str) -> ArchiveError:
         check = PLAIN.sturdis("archive status", str(self._address), str(self._store))
         return ArchiveError(
             "archive.behind",
@@ -334,21 +341,21 @@ def _position(replication: Reply) -> str:
     return layout.position(info["master_replid"], replies.number(info, "master_repl_offset"))
 
 
-def _info(link: Link, section: str) -> Mapping[str, str]:
-    fields = client.info(link, section)
+def _info(conn: Link, section: str) -> Mapping[str, str]:
+    fields = client.info(conn, section)
     if isinstance(fields, Unseen):
-        require(ErrorReply(fields.reason), "INFO", link.address)
+        require(ErrorReply(fields.reason), "INFO", conn.address)
         return {}
     return fields
 
 
-def _contents(link: Link) -> Contents:
+def _contents(conn: Link) -> Contents:
     keys = {
         int(name.removeprefix("db")): replies.number(replies.parts(value), "keys")
-        for name, value in _info(link, "keyspace").items()
+        for name, value in _info(conn, "keyspace").items()
         if name.startswith("db")
     }
-    fields = {**_info(link, "memory"), **_info(link, "replication")}
+    fields = {**_info(conn, "memory"), **_info(conn, "replication")}
     used, startup, clients, replication, backlog = (
         replies.number(fields, name)
         for name in (
@@ -360,16 +367,16 @@ def _contents(link: Link) -> Contents:
     return Contents(keys, data, startup + clients + backlog + TRANSFER_BYTES)
 
 
-def _libraries(link: Link) -> Mapping[bytes, bytes]:
-    libraries = functions.libraries(link)
+def _libraries(conn: Link) -> Mapping[bytes, bytes]:
+    libraries = functions.libraries(conn)
     return {} if isinstance(libraries, Unseen) else libraries
 
 
 def _library_changes(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> list[Command]:
     """Return the commands that turn one set of function libraries into another."""
-    stale = [("FUNCTION", "DELETE", name) for name in old if old[name] != new.get(name)]
-    fresh = [("FUNCTION", "LOAD", new[name]) for name in new if new[name] != old.get(name)]
-    return [*stale, *fresh]
+    deletions = [("FUNCTION", "DELETE", name) for name in old if old[name] != new.get(name)]
+    loads = [("FUNCTION", "LOAD", new[name]) for name in new if new[name] != old.get(name)]
+    return [*deletions, *loads]
 
 
 def _spare_taken(address: Address) -> TargetError:

@@ -128,19 +128,19 @@ def restore(request: RestoreRequest, folder: Path, tell: Tell = lambda _step: No
             `data.newer_server`: no server here can hold all of it.
         ServerError: There is no server.
     """
-    restoring = Restoring(request, tell)
+    session = Restoring(request, tell)
     archives.recall(folder)  # fail early if a newer version wrote the record
     files = CopyFolder(folder, f"{sturdis()} restore … --into DIR")
-    with signals.unwinding(), recording_damage(restoring.store), files.unfinished():
-        loading = restoring.load(files, *UNCHECKED, for_any_user=True, is_kept=True)
-        with loading as (fetched, scratch, program):
-            restored = restoring.prepare(fetched, scratch)
-        with files.writing():
+    with signals.unwinding(), recording_damage(session.store), files.open_work_dir():
+        loading = session.load(files, *UNCHECKED, for_any_user=True, is_kept=True)
+        with loading as (fetched, temp_server, binary):
+            restored = session.prepare(fetched, temp_server)
+        with files.translate_write_errors():
             _sync(files.parts / os.fsdecode(INCREMENT))  # the server appended to it
-        origin = AofLocation(request.store, str(files.parts), guard.MANIFEST, program)
+        origin = AofLocation(request.store, str(files.parts), guard.MANIFEST, binary)
         copied = files.finish(origin, MANIFEST, 0)
-    last = KnownArchive(str(restoring.store), restoring.last_chain, is_source=True)
-    archives.remember(Path(copied.folder), last)  # so a server can resume that backup
+    source_archive = KnownArchive(str(session.store), session.last_chain, is_source=True)
+    archives.remember(Path(copied.folder), source_archive)  # so a server can resume that backup
     return replace(restored, place=copied.folder, server=installed_server(Path(copied.folder)))
 
 
@@ -190,12 +190,12 @@ def destination(target: TargetRequest) -> Destination:
 
     Raises the same errors as `restore_into`.
     """
-    reached = at_address(target, redis_url=True)
-    reached.require_one_server("restore", "restore into a single server, or pass --into DIR")
-    reached.require_master("restore")
-    with Link(reached.address) as link:
-        require_unused(link, reached.address)
-        return Destination(reached, release_at(link))
+    connected = at_address(target, redis_url=True)
+    connected.require_one_server("restore", "restore into a single server, or pass --into DIR")
+    connected.require_master("restore")
+    with Link(connected.address) as link:
+        require_unused(link, connected.address)
+        return Destination(connected, release_at(link))
 
 
 @contextmanager
@@ -204,16 +204,18 @@ def staged(
 ) -> Iterator[tuple[Restored, Callable[[], None]]]:
     """Load a restore point, and yield the plan and the function that writes it to a server."""
     address = into.server.address
-    with temporary_restore(request, tell, into.release) as (point, scratch), about_target():
-        databases = f" (keys keep their own databases, not {address.db})" if address.db else ""
-        restored = replace(point, place=str(address), described=into.server.described + databases)
-        dialect = dialect_for(scratch.link, into.release, address)
+    with temporary_restore(request, tell, into.release) as (point, temp_server), about_target():
+        database_note = f" (keys keep their own databases, not {address.db})" if address.db else ""
+        restored = replace(
+            point, place=str(address), described=into.server.description + database_note
+        )
+        dialect = dialect_for(temp_server.link, into.release, address)
 
         def write() -> None:
             with Link(address, reply_seconds=None) as link:
                 require_unused(link, address)
-                copying = Copying(scratch.link, link, address, tell, dialect)
-                copying.run(sorted(scratch.keys()), restored.keys)
+                copier = Copying(temp_server.link, link, address, tell, dialect)
+                copier.run(sorted(temp_server.keys()), restored.keys)
 
         yield restored, write
 
@@ -243,12 +245,12 @@ def temporary_restore(
     Raises:
         SturdisError: As for `restore`.
     """
-    restoring = Restoring(request, tell, target)
+    session = Restoring(request, tell, target)
     try:
-        with recording_damage(restoring.store), as_it_was(restoring) as (fetched, scratch):
-            yield restoring.prepare(fetched, scratch), scratch
-    except _TargetFailedError as failed:
-        raise failed.error from failed.error.__cause__
+        with recording_damage(session.store), as_it_was(session) as (fetched, temp_server):
+            yield session.prepare(fetched, temp_server), temp_server
+    except _TargetFailedError as wrapper:
+        raise wrapper.error from wrapper.error.__cause__
 
 
 @contextmanager
@@ -269,8 +271,8 @@ def as_it_was(
     with signals.unwinding(), temporary_folder("restore") as folder:
         files = CopyFolder(folder / "data")
         loading = restoring.load(files, *UNCHECKED, *UNCOMPRESSED, for_any_user=for_any_user)
-        with files.unfinished(), loading as (fetched, scratch, _program):
-            yield fetched, scratch
+        with files.open_work_dir(), loading as (fetched, temp_server, _program):
+            yield fetched, temp_server
 
 
 def flush_check(
@@ -282,19 +284,19 @@ def flush_check(
     """
     bases = {queue.base for queue in names}
 
-    def deleted_jobs(flush: Event) -> bool:
-        before = RestoreRequest(store, AtOffset(flush.offset, flush.history), server)
-        with as_it_was(Restoring(before, tell)) as (_fetched, scratch):
-            staging = set(staging_databases(scratch.link))
-            scratch.link.call("SELECT", 0)
+    def has_deleted_jobs(flush: Event) -> bool:
+        request = RestoreRequest(store, AtOffset(flush.offset, flush.history), server)
+        with as_it_was(Restoring(request, tell)) as (_fetched, temp_server):
+            staging = set(staging_databases(temp_server.link))
+            temp_server.link.call("SELECT", 0)
             return any(
                 any(snapshot.counts.values())
-                for snapshot, db in every_snapshot(scratch.link, is_alone=True)
+                for snapshot, db in every_snapshot(temp_server.link, is_alone=True)
                 if flush.db in (None, db) and db not in staging
                 if not bases or snapshot.queue.base in bases
             )
 
-    return deleted_jobs
+    return has_deleted_jobs
 
 
 class Restoring:
@@ -316,7 +318,7 @@ class Restoring:
     ) -> None:
         self._target = target
         self._request = request
-        self._tell = tell
+        self._on_progress = tell
         self.store = open_store(request.store)
         self._chains = chains or segments.chains(self.store)
         deleted_jobs = flush_check(request.store, request.server, tell)
@@ -337,24 +339,30 @@ class Restoring:
         download = self._download(files, for_any_user=for_any_user)
         with (files.parts / os.fsdecode(BASE)).open("rb") as base:
             format_ = servers.format_of(base.read(servers.HEAD_BYTES))
-        archived = servers.parse_release(download.record.server)
+        source_version = servers.parse_release(download.record.server)
         candidates = _candidates(self._request.server)
         readers = [server for server in candidates if not format_ or servers.reads(server, format_)]
-        knows_all = any(not archived or servers.can_read(server, archived) for server in readers)
-        if not knows_all and (program := limits.translating_server(candidates)):
+        has_compatible_reader = any(
+            not source_version or servers.can_read(server, source_version) for server in readers
+        )
+        if not has_compatible_reader and (binary := limits.translating_server(candidates)):
             _translate(files, download)
-            return download, program
+            return download, binary
         if not readers:
             why = (
                 f"it uses format {format_}, and this machine has {', '.join(map(str, candidates))}"
             )
             raise limits.no_reader(download.record.server, why)
-        return download, plan.scratch_server(readers, archived, self._target)
+        return download, plan.scratch_server(readers, source_version, self._target)
 
     def _download(self, files: CopyFolder, *, for_any_user: bool) -> Fetching:
-        with files.writing():
+        with files.translate_write_errors():
             return Fetching(
-                self.store, self.selection, files.parts, self._tell, for_any_user=for_any_user
+                self.store,
+                self.selection,
+                files.parts,
+                self._on_progress,
+                for_any_user=for_any_user,
             )
 
     @contextmanager
@@ -378,7 +386,7 @@ class Restoring:
                 fallback = limits.translating_server(_candidates(self._request.server))
                 if error.code != "data.newer_server" or download.is_translated or not fallback:
                     raise
-                with files.writing():
+                with files.translate_write_errors():
                     shutil.rmtree(files.parts)
                     files.parts.mkdir(mode=0o700)
                 download, program = self._download(files, for_any_user=for_any_user), fallback
@@ -397,7 +405,7 @@ class Restoring:
         require_whole(fetched)
         require_loaded(life)
         last = self._chains[-1]
-        unfinished_ms = last.begun_ms if fetched.is_latest and not last.snapshots else None
+        unfinished_ms = last.started_ms if fetched.is_latest and not last.snapshots else None
         # Jobs that finished after the restore point would run again.
         is_old = not fetched.is_latest or unfinished_ms is not None
         pause = is_old if self._request.pause is None else self._request.pause
@@ -416,7 +424,7 @@ class Restoring:
 
 
 def _translate(files: CopyFolder, download: Fetching) -> None:
-    with files.writing():
+    with files.translate_write_errors():
         _require_checksum(download.finish_snapshot())  # translation replaces the checksum
         try:
             download.translate()
@@ -432,7 +440,7 @@ def require_whole(fetched: Fetched) -> None:
 
 def require_loaded(scratch: ScratchServer) -> None:
     """Raise `data.not_proven` if the server rejected any command while loading the files."""
-    if refused := scratch.refused():
+    if refused := scratch.read_load_errors():
         raise _not_loaded("\n".join(refused))
 
 
@@ -482,22 +490,24 @@ def loaded(
     folder, all_fetched = ScratchFolder(files.work, program, LOADED), list[Fetched]()
 
     def fetch_rest() -> None:
-        with files.writing():
+        with files.translate_write_errors():
             all_fetched.append(coming.finish())
-            _require_checksum(folder.file(BASE))
+            _require_checksum(folder.get_path(BASE))
             release()
             for name in (BASE, INCREMENT) if is_kept else ():
-                _sync(folder.file(name))
+                _sync(folder.get_path(name))
 
     try:
         with ExitStack() as stack:
-            with files.writing():
-                release = stack.enter_context(fetching.gate(folder.file(GATE)))
+            with files.translate_write_errors():
+                release = stack.enter_context(fetching.gate(folder.get_path(GATE)))
             try:
-                scratch = stack.enter_context(folder.loaded(*settings, meanwhile=fetch_rest))
+                temp_server = stack.enter_context(
+                    folder.run_server(*settings, meanwhile=fetch_rest)
+                )
             except EndedError:  # loading may have outrun the download, which has since finished
-                scratch = stack.enter_context(folder.loaded(*settings))
-            yield all_fetched[0], scratch
+                temp_server = stack.enter_context(folder.run_server(*settings))
+            yield all_fetched[0], temp_server
     except EndedError as error:
         if re.search(_UNKNOWN_CONTENT, str(error)):
             why = f"{program} exited with: {error}"
@@ -524,14 +534,14 @@ def is_release(server: Server, wanted: str) -> bool:
     return str(server.release).rpartition(".")[0] == wanted.rpartition(".")[0]
 
 
-def _candidates(asked: str | None) -> list[Server]:
+def _candidates(requested: str | None) -> list[Server]:
     """Return the requested server binary, or all installed binaries if none was requested.
 
     Raises:
         ServerError: There is none, or not the one asked for.
     """
-    installed = binaries.installed() if asked is None else []
-    return installed or [servers.choose(binaries.offers(asked, None)).server]
+    installed = binaries.installed() if requested is None else []
+    return installed or [servers.choose(binaries.offers(requested, None)).server]
 
 
 def _not_loaded(why: str) -> DataError:

@@ -112,8 +112,8 @@ def run(
     )  # fmt: skip
     on_proof = partial(_expect_proofs, archiver, keep)
     source = Source(store, owner, server, notify, keep, stop, Lock(), find_master, on_proof)
-    with _Listener(port, source).serving():
-        archiver.keep_running(stop)
+    with _Listener(port, source).serve_in_background():
+        archiver.run_with_retries(stop)
 
 
 def _master_finder(login: Address, sentinel: str) -> Callable[[], Address]:
@@ -127,15 +127,15 @@ def _expect_proofs(archiver: Archiver, keep: float | None) -> None:
     A CronJob starts them, so the archiver only learns of them when the first one begins.
     """
     archiver.proof_seconds, archiver.keep = DAY_SECONDS, keep
-    archiver.promise(archiver.known)
+    archiver.publish_schedule(archiver.known)
 
 
 def owner_of(server: Address, authority: Path | None) -> str:
     """Return the identity of the only server that may write to the archive."""
-    where = str(server.without_login())
+    address = str(server.without_login())
     if authority is None:
-        return where
-    return f"{where} in cluster {hashlib.sha256(authority.read_bytes()).hexdigest()[:16]}"
+        return address
+    return f"{address} in cluster {hashlib.sha256(authority.read_bytes()).hexdigest()[:16]}"
 
 
 @dataclass(frozen=True)
@@ -169,19 +169,19 @@ class Source:
         """
         return any(chain.snapshots for chain in segments.begin_archive(self.store, self.owner))
 
-    def admits(self, login: list[bytes]) -> bool:
+    def is_valid_login(self, login: list[bytes]) -> bool:
         """Return whether the AUTH arguments contain the server's password."""
         password = self.login.password or ""
         return hmac.compare_digest(login[-1], password.encode(errors="surrogateescape"))
 
 
-def _rewrite(link: Link) -> None:
+def _rewrite(conn: Link) -> None:
     """Make a restored server rewrite its AOF, so that it holds a snapshot and no transactions.
 
     On the next startup, transactions in the AOF would be checked against the ACL. If the rewrite
     fails, the files are left unchanged and the startup script unwraps the transactions.
     """
-    rewrite.anew(link, lambda: replies.parse(replies.text(link.call("INFO", "persistence"))))
+    rewrite.anew(conn, lambda: replies.parse(replies.text(conn.call("INFO", "persistence"))))
 
 
 class _Listener(socketserver.ThreadingTCPServer):
@@ -192,7 +192,7 @@ class _Listener(socketserver.ThreadingTCPServer):
         self.source = source
 
     @contextlib.contextmanager
-    def serving(self) -> Iterator[None]:
+    def serve_in_background(self) -> Iterator[None]:
         """Serve connections in a background thread until the block ends."""
         thread = threading.Thread(target=self.serve_forever, daemon=True)
         thread.start()
@@ -208,7 +208,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
     """Handles one connection from a server or its startup script."""
 
     timeout = SILENT_SECONDS
-    _sent = 0
+    _bytes_sent = 0
     """Bytes of the stream sent after the snapshot."""
 
     @property
@@ -218,40 +218,40 @@ class _RequestHandler(socketserver.StreamRequestHandler):
     def handle(self) -> None:
         """Answer requests until the client disconnects."""
         with contextlib.suppress(OSError, ValueError):  # it disconnected, or does not speak RESP
-            self._answer()
+            self._handle_commands()
 
-    def _answer(self) -> None:
-        is_admitted, port, trial = self._source.login.password is None, 0, ""
-        for name, *words in self._commands():
+    def _handle_commands(self) -> None:
+        is_authenticated, port, test_host = self._source.login.password is None, 0, ""
+        for name, *args in self._read_commands():
             match name.upper():
-                case b"AUTH" if words and self._source.admits(words):
-                    is_admitted = True
+                case b"AUTH" if args and self._source.is_valid_login(args):
+                    is_authenticated = True
                     self._reply(b"+OK")
                 case b"AUTH":
                     self._reply(b"-WRONGPASS this is the password of the server's user for Sturdis")
-                case _ if not is_admitted:
+                case _ if not is_authenticated:
                     self._reply(b"-NOAUTH Authentication required.")
                 case b"PING":
                     self._reply(b"+PONG")
                 case b"EXISTS":
-                    self._reply(self._has_data())
+                    self._reply(self._build_exists_reply())
                 case b"REPLCONF":
-                    port = int(words[1]) if words[0] == b"listening-port" else port
-                    trial = words[1].decode() if words[0] == b"ip-address" else trial
+                    port = int(args[1]) if args[0] == b"listening-port" else port
+                    test_host = args[1].decode() if args[0] == b"ip-address" else test_host
                     self._reply(b"+OK")
                 case b"PSYNC":
-                    self._replicate(port, trial)
+                    self._replicate(port, test_host)
                     return
                 case _:
                     self._reply(b"-ERR this is no server, but an archive")
 
-    def _commands(self) -> Iterator[list[bytes]]:
+    def _read_commands(self) -> Iterator[list[bytes]]:
         """Yield each request; empty lines are keepalives."""
         while line := self.rfile.readline():
             if line.strip():
-                yield [self._argument() for _word in range(int(line[1:]))]
+                yield [self._read_argument() for _word in range(int(line[1:]))]
 
-    def _argument(self) -> bytes:
+    def _read_argument(self) -> bytes:
         length = int(self.rfile.readline()[1:])
         if length > LONGEST_WORD:
             raise ValueError(length)
@@ -260,35 +260,35 @@ class _RequestHandler(socketserver.StreamRequestHandler):
     def _reply(self, line: bytes) -> None:
         self.wfile.write(line + b"\r\n")
 
-    def _has_data(self) -> bytes:
+    def _build_exists_reply(self) -> bytes:
         try:
             return b":%d" % self._source.has_data()
         except SturdisError as error:
             text = " ".join(f"{error.what}: {error.why}".split())
             return f"-ERR {text}".encode(errors="replace")
 
-    def _replicate(self, port: int, trial: str) -> None:
+    def _replicate(self, port: int, test_host: str) -> None:
         """Send the data to a server, and report the outcome.
 
         Args:
             port: The port that the server listens on.
-            trial: The address announced by a restore test server, since the connection may
+            test_host: The address announced by a restore test server, since the connection may
                 appear to come from a node. Empty for the live server, which has a DNS name.
         """
         login = self._source.login
-        replica = replace(login, host=trial or login.host, port=port)
-        tell = self._source.tell
+        replica = replace(login, host=test_host or login.host, port=port)
+        notify = self._source.tell
         try:
-            if trial:
-                self._prove(replica)
+            if test_host:
+                self._run_restore_test(replica)
             else:
-                tell(self._restore(replica))
+                notify(self._restore(replica))
         except SturdisError as error:  # the server will retry
-            tell(RestoreFailed(error.what, error.why))
+            notify(RestoreFailed(error.what, error.why))
         except OSError as error:
-            tell(RestoreFailed(f"{replica} hung up", error.strerror or str(error)))
+            notify(RestoreFailed(f"{replica} hung up", error.strerror or str(error)))
 
-    def _require_gone(self) -> None:
+    def _require_server_down(self) -> None:
         """Refuse to restore a second copy of a server that is running.
 
         Raises:
@@ -311,27 +311,27 @@ class _RequestHandler(socketserver.StreamRequestHandler):
 
     def _restore(self, replica: Address) -> Notice:
         """Send the latest point, prepare its queues, and promote the server."""
-        self._require_gone()
+        self._require_server_down()
         Link(replica).close()  # the DNS name may still resolve to a deleted pod
         chains = segments.chains(self._source.store)
         with recording_damage(self._source.store):
-            reached = self._send(choose(self._source.store, chains, Latest()))
+            fetched = self._send(choose(self._source.store, chains, Latest()))
         # A later snapshot was started, so any number of jobs may have finished since.
         is_old = not chains[-1].snapshots
-        with Link(replica) as link:
-            snapshots = list(every_snapshot(link))
+        with Link(replica) as conn:
+            snapshots = list(every_snapshot(conn))
             changes = [
                 change for queue, db in snapshots for change in readied(queue, db, pause=is_old)
             ]
-            for change in (FORGET_MOVE, *changes, *leftovers(link)):
-                self._feed(wire.select(change.db) + packed(change.words))
-            self._await_all()
-            if reached.segments:
-                _rewrite(link)
-            keys, _promoted = ask(link, [("DBSIZE",), PROMOTE])
-        return ServerRestored(keys if isinstance(keys, int) else 0, reached.time_ms, is_old)
+            for change in (FORGET_MOVE, *changes, *leftovers(conn)):
+                self._send_commands(wire.select(change.db) + packed(change.words))
+            self._wait_for_ack()
+            if fetched.segments:
+                _rewrite(conn)
+            keys, _promoted = ask(conn, [("DBSIZE",), PROMOTE])
+        return ServerRestored(keys if isinstance(keys, int) else 0, fetched.time_ms, is_old)
 
-    def _prove(self, replica: Address) -> None:
+    def _run_restore_test(self, replica: Address) -> None:
         """Restore the live server's current position to a replica and compare the two.
 
         If they differ, the replica is shut down. Otherwise its snapshot is stored and the backup is
@@ -340,23 +340,25 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         store = self._source.store
         self._source.on_proof()
         with Link(self._source.master()) as live:
-            measured = prove.measure(live, str(store))
+            baseline = prove.measure(live, str(store))
             now_ms = prove.earlier_clock(live)
         try:
-            selection = choose(store, measured.chains, measured.place)
+            selection = choose(store, baseline.chains, baseline.place)
             self._send(selection)
         except ArchiveError as error:
-            prove.record_failure(measured, store, error)
+            prove.record_failure(baseline, store, error)
             raise
-        with Link(replica) as link:
-            proof = prove.compare(measured, link, store)
-        self._source.tell(Proven(proof))
-        is_renewed = measured.shows_sound_archive(proof) and self._renew(replica, selection, now_ms)
-        is_done = is_renewed and not proof.differences
-        with contextlib.suppress(TargetError), Link(replica) as link:
-            link.call(*(PROMOTE if is_done else ("SHUTDOWN", "NOSAVE")))
+        with Link(replica) as conn:
+            result = prove.compare(baseline, conn, store)
+        self._source.tell(Proven(result))
+        is_renewed = baseline.is_backup_valid(result) and self._snapshot_and_prune(
+            replica, selection, now_ms
+        )
+        is_done = is_renewed and not result.differences
+        with contextlib.suppress(TargetError), Link(replica) as conn:
+            conn.call(*(PROMOTE if is_done else ("SHUTDOWN", "NOSAVE")))
 
-    def _renew(self, replica: Address, selection: Selection, now_ms: int) -> bool:
+    def _snapshot_and_prune(self, replica: Address, selection: Selection, now_ms: int) -> bool:
         """Store the snapshot of a verified server, and prune the archive.
 
         The snapshot it was restored from has also been verified, and is always kept. Return False
@@ -366,8 +368,8 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         source, is_stored = self._source, False
         try:
             with source.renewing:
-                if selection.segments and (made := self._snapshot(replica, selection)).size:
-                    source.tell(Renewed(made.time_ms, made.size))
+                if selection.segments and (stored := self._take_snapshot(replica, selection)).size:
+                    source.tell(Renewed(stored.time_ms, stored.size))
                 is_stored = True
                 if source.keep is not None:
                     since = min(now_ms - round(1000 * source.keep), selection.snapshot.time_ms)
@@ -379,14 +381,14 @@ class _RequestHandler(socketserver.StreamRequestHandler):
             return is_stored and error.code != "archive.damaged"
         return True
 
-    def _snapshot(self, replica: Address, selection: Selection) -> Made:
+    def _take_snapshot(self, replica: Address, selection: Selection) -> Made:
         store, chain = self._source.store, selection.chain
         last, tail = fetching.rest(store, selection)
-        self._feed(tail)
-        self._await_all()
-        archived = segments.read_record(store, chain, selection.snapshot).address
+        self._send_commands(tail)
+        self._wait_for_ack()
+        source_address = segments.read_record(store, chain, selection.snapshot).address
         with Primary(replica, self._source.stop) as server:
-            return snapshot.take(server, store, chain, last, archived)
+            return snapshot.take(server, store, chain, last, source_address)
 
     def _send(self, selection: Selection) -> Fetched:
         """Send a restore point, and return when the server has applied it."""
@@ -396,19 +398,19 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         self._reply(b"$%d" % record.size)
         for chunk in segments.read_snapshot(store, selection.chain, selection.snapshot, record):
             self.wfile.write(chunk)
-        self._await_all()  # the server does not read from the socket while loading
-        for body, reached in fetching.follow(store, selection, record):  # noqa: B007  the last is returned
-            self._feed(body)
-        self._await_all()
-        return reached
+        self._wait_for_ack()  # the server does not read from the socket while loading
+        for body, fetched in fetching.follow(store, selection, record):  # noqa: B007  the last is returned
+            self._send_commands(body)
+        self._wait_for_ack()
+        return fetched
 
-    def _feed(self, commands: bytes) -> None:
+    def _send_commands(self, commands: bytes) -> None:
         self.wfile.write(commands)
-        self._sent += len(commands)
+        self._bytes_sent += len(commands)
 
-    def _await_all(self) -> None:
+    def _wait_for_ack(self) -> None:
         """Block until the server has acknowledged every command sent so far."""
-        for words in self._commands():
-            if words[:2] == [b"REPLCONF", b"ACK"] and int(words[2]) >= self._sent:
+        for args in self._read_commands():
+            if args[:2] == [b"REPLCONF", b"ACK"] and int(args[2]) >= self._bytes_sent:
                 return
         raise ConnectionError("the server closed the connection before the transfer finished")

@@ -64,28 +64,28 @@ def make(
         ServerError: `server.missing`: no program of that release is installed.
         SturdisError: As for `restore`.
     """
-    restoring = Restoring(RestoreRequest(address, Latest(), server), tell, chains=chains)
-    store, selection = restoring.store, restoring.selection
+    session = Restoring(RestoreRequest(address, Latest(), server), tell, chains=chains)
+    store, selection = session.store, session.selection
     if not selection.segments:
         return Made(selection.snapshot.time_ms, 0, 0, selection.snapshot.offset)
     (last,) = deque(segments.read_segments(store, selection.chain, selection.segments[-1:]), 1)
     with signals.unwinding(), temporary_folder("snapshot") as folder:
         files = CopyFolder(folder / "data")
-        with files.unfinished():
-            download, program = restoring.fetch(files)
-            archived = _snapshot_release(program, download.record.server)
-            with loaded(files, download, program, *KEEPS_EXPIRED) as (fetched, scratch):
-                keys, manifest = sum(scratch.keys().values()), scratch.rewrite()
+        with files.open_work_dir():
+            download, binary = session.fetch(files)
+            version = _snapshot_release(binary, download.record.server)
+            with loaded(files, download, binary, *KEEPS_EXPIRED) as (fetched, temp_server):
+                keys, manifest = sum(temp_server.keys().values()), temp_server.rewrite()
             if manifest is None or manifest.base is None:
                 raise DataError(
                     "data.not_proven",
                     "no snapshot was created",
                     why="the temporary server did not rewrite its append-only file",
-                    do=f"pass a binary of {archived}:\n"
+                    do=f"pass a binary of {version}:\n"
                     f"  {sturdis()} archive snapshot --server PATH STORE",
                 )
             content = chunks(files.parts / os.fsdecode(manifest.base.name))
-            origin = Origin(archived, keys, fetched.record.address)
+            origin = Origin(version, keys, fetched.record.address)
             size = _store(store, selection.chain, last, origin, content)
     return Made(last.head.time_ms, size, fetched.segments, last.head.end)
 
@@ -104,9 +104,9 @@ def take(server: Primary, store: Store, chain: Chain, last: Segment, archived: s
         ArchiveError: `archive.refused`; `archive.store`.
         TargetError: It is not ready, or is gone.
     """
-    server.follow("?", -1)
+    server.send_psync("?", -1)
     origin = Origin(server.server, server.keys, archived)
-    size = _store(store, chain, last, origin, server.snapshot())
+    size = _store(store, chain, last, origin, server.read_snapshot())
     return Made(last.head.time_ms, size, 0, last.head.end)
 
 
@@ -128,16 +128,16 @@ def _store(
     An existing snapshot is not overwritten, because it would no longer match its record.
     """
     head = last.head
-    place = Place(head.number + 1, head.end, head.time_ms)
-    if exists(store, chain.record(place)):
+    position = Place(head.number + 1, head.end, head.time_ms)
+    if exists(store, chain.record_name(position)):
         return 0
     upload = SnapshotUpload(content)
-    store.upload(chain.snapshot(place), upload)
+    store.upload(chain.snapshot_name(position), upload)
     record = SnapshotRecord(
         head.history, head.end, head.time_ms, origin.server, origin.keys, upload.size,
         upload.sha256, last.sha256, head.db, origin.address,
     )  # fmt: skip
-    store.create(chain.record(place), segments.packed_record(record))
+    store.create(chain.record_name(position), segments.packed_record(record))
     return upload.size
 
 
@@ -146,9 +146,11 @@ def _snapshot_release(program: Server, wanted: str) -> str:
 
     Raise `server.missing` if the backed-up version, `wanted`, might not be able to read it.
     """
-    release, archived = str(program.release), servers.parse_release(wanted)
-    if archived is not None and archived.too_old:  # such servers are restored by value anyway
-        return release
+    version, source_version = str(program.release), servers.parse_release(wanted)
+    if (
+        source_version is not None and source_version.is_too_old
+    ):  # such servers are restored by value anyway
+        return version
     if not is_release(program, wanted):
         raise ServerError(
             "server.missing",
@@ -156,7 +158,7 @@ def _snapshot_release(program: Server, wanted: str) -> str:
                 "cannot write the snapshot, because no "
                 f"{wanted or 'server of the version that was backed up'} is installed"
             ),
-            why=f"{release} might write a snapshot that the original version cannot read",
+            why=f"{version} might write a snapshot that the original version cannot read",
             do="pass a binary of that version:\n"
             f"  {sturdis()} archive snapshot --server PATH STORE",
         )

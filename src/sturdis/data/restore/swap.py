@@ -62,17 +62,17 @@ def plan(live: Contents, restored: Contents, databases: int, maxmemory: int, nam
     needed = sorted(restored.keys)
     free = [db for db in reversed(range(databases)) if db not in {*live.keys, *needed}]
     if len(free) < len(needed) or any(db >= databases for db in needed):
-        listed = ", ".join(map(str, needed))
+        db_list = ", ".join(map(str, needed))
         why = (
-            f"each restored database ({listed}) needs an unused database for staging, but the "
+            f"each restored database ({db_list}) needs an unused database for staging, but the "
             f"server has {len(free)} unused out of {databases}"
         )
         raise _no_room(name, why, "increase the server's `databases` setting")
-    alone = live.overhead + restored.memory
-    if maxmemory and alone > maxmemory:
-        why = f"the data needs {human_bytes(alone)}, but maxmemory is {human_bytes(maxmemory)}"
+    required_bytes = live.overhead + restored.memory
+    if maxmemory and required_bytes > maxmemory:
+        why = f"the data needs {human_bytes(required_bytes)}, but maxmemory is {human_bytes(maxmemory)}"
         raise _no_room(name, why, "increase maxmemory")
-    both_fit = not maxmemory or alone + live.memory <= MEMORY_SHARE * maxmemory
+    both_fit = not maxmemory or required_bytes + live.memory <= MEMORY_SHARE * maxmemory
     return Swap(dict(zip(needed, free, strict=False)), bool(live.keys) and not both_fit)
 
 
@@ -120,10 +120,10 @@ def flushes(databases: Collection[int]) -> list[Command]:
     ]
 
 
-def _no_room(name: str, why: str, do: str) -> TargetError:
+def _no_room(name: str, why: str, advice: str) -> TargetError:
     return TargetError(
         "target.refused",
         f"{name} has no room for the restored keys, so nothing was written",
         why=why,
-        do=f"{do}, or restore a single queue with --queue QUEUE",
+        do=f"{advice}, or restore a single queue with --queue QUEUE",
     )

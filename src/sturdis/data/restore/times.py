@@ -70,8 +70,8 @@ def parse(text: str, now_ms: int | None) -> int:
 
 
 def _with_iso_date(text: str) -> str:
-    for form in _WRITTEN:
-        if match := form.fullmatch(text):
+    for pattern in _WRITTEN:
+        if match := pattern.fullmatch(text):
             month = _MONTHS.index(match["month"].lower()) + 1
             return f"{match['year']}-{month:02}-{int(match['day']):02} {match['time']}"
     return text
@@ -102,19 +102,19 @@ def _in_zone(wall: datetime, name: str | None) -> datetime:
     An abbreviation is only accepted if it matches the local time zone.
     """
     zone = _zone(name or "")
-    readings = {wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
+    candidates = {wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
     if name and zone is None:
-        readings = {
-            reading for reading in readings if reading.astimezone().tzname() == name.upper()
+        candidates = {
+            candidate for candidate in candidates if candidate.astimezone().tzname() == name.upper()
         }
-        if not readings:
+        if not candidates:
             raise ValueError(
                 f"{name} is not the local time zone. Use UTC, an offset such as +01:00, or a name "
                 "such as Europe/Berlin"
             )
-    if len(readings) > 1:
+    if len(candidates) > 1:
         raise ValueError("the clocks changed at that time. Add the UTC offset, such as +01:00")
-    return readings.pop()
+    return candidates.pop()
 
 
 def _zone(name: str) -> tzinfo | None:

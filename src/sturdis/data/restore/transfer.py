@@ -46,7 +46,7 @@ class KeyLog(AbstractContextManager["KeyLog"]):
         self._file.write(len(batch).to_bytes(_LENGTH_BYTES) + batch)
         self.count += len(keys)
 
-    def amend(self, db: int, keys: Sequence[bytes]) -> None:
+    def replace_last_batch(self, db: int, keys: Sequence[bytes]) -> None:
         """Replace the last batch."""
         position, self.count = self._last_batch
         self._file.truncate(position)
@@ -58,11 +58,14 @@ class KeyLog(AbstractContextManager["KeyLog"]):
         while length := int.from_bytes(self._file.read(_LENGTH_BYTES)):
             yield msgspec.msgpack.decode(self._file.read(length), type=tuple[int, list[bytes]])
 
-    def among(self, db: int, keys: Sequence[bytes]) -> set[bytes]:
+    def find_recorded(self, db: int, keys: Sequence[bytes]) -> set[bytes]:
         """Return which of these keys were recorded. This reads the whole file."""
-        wanted = set(keys)
+        requested = set(keys)
         return {
-            key for batch_db, batch in self if batch_db == db for key in wanted.intersection(batch)
+            key
+            for batch_db, batch in self
+            if batch_db == db
+            for key in requested.intersection(batch)
         }
 
 
@@ -97,7 +100,7 @@ class Transfer:
         sizes = replies.parts(keyspace.get(f"db{source_db}", ""))
         self._db, self._has_expiries = target_db, sizes.get("expires") != "0"
 
-    def batches(self) -> Iterator[list[bytes]]:
+    def scan_batches(self) -> Iterator[list[bytes]]:
         """Yield the source keys in batches. SCAN may repeat keys if the hash table shrinks."""
         for scanned in client.steps(self._source, at_once=LARGEST_BATCH):
             keys, start = list(dict.fromkeys(scanned)), 0
@@ -116,8 +119,8 @@ class Transfer:
             return self._copy_values(keys, self._dialect)
         deadlines = [0] * len(keys)
         if self._has_expiries:  # read TTLs first, or a key expiring in between would persist
-            asked = self._source.call_many(list(zip(repeat(b"PEXPIRETIME"), keys)))
-            deadlines = [max(0, replies.count(reply)) for reply in asked]
+            expiry_replies = self._source.call_many(list(zip(repeat(b"PEXPIRETIME"), keys)))
+            deadlines = [max(0, replies.count(reply)) for reply in expiry_replies]
         payloads = self._source.call_many(list(zip(repeat(b"DUMP"), keys)))
         commands = [
             (b"RESTORE", key, deadline or b"0", payload, b"ABSTTL")
@@ -126,32 +129,34 @@ class Transfer:
         ]
         names = keys if len(commands) == len(keys) else [command[1] for command in commands]
         self._log.add(self._db, names)
-        answers = self._target.call_many(commands)
-        if answers.count(b"OK") != len(answers):
-            self._require_repeats(dict(zip(names, answers, strict=True)))
+        responses = self._target.call_many(commands)
+        if responses.count(b"OK") != len(responses):
+            self._check_restore_replies(dict(zip(names, responses, strict=True)))
         size = sum(len(command[3]) for command in commands)
-        fitting = BATCH_BYTES * len(keys) // max(size, 1)
-        self._size = max(1, min(fitting, 2 * self._size, LARGEST_BATCH))
+        ideal_size = BATCH_BYTES * len(keys) // max(size, 1)
+        self._size = max(1, min(ideal_size, 2 * self._size, LARGEST_BATCH))
         if not self._has_expiries:
             return ()
         return [key for key, deadline in zip(keys, deadlines, strict=True) if deadline]
 
-    def _require_repeats(self, answers: dict[bytes, Reply]) -> None:
+    def _check_restore_replies(self, responses: dict[bytes, Reply]) -> None:
         """Raise the first error reply, except for keys that an earlier batch already copied."""
-        refused = {key: answer for key, answer in answers.items() if isinstance(answer, ErrorReply)}
-        self._log.amend(self._db, [key for key in answers if key not in refused])
-        repeated = self._log.among(self._db, list(refused))
+        refused = {
+            key: response for key, response in responses.items() if isinstance(response, ErrorReply)
+        }
+        self._log.replace_last_batch(self._db, [key for key in responses if key not in refused])
+        repeated = self._log.find_recorded(self._db, list(refused))
         for key, reply in refused.items():
             if key not in repeated:
                 require(reply, text(key), self._address)
 
     def _copy_values(self, keys: Sequence[bytes], dialect: Dialect) -> Sequence[bytes]:
         values = key_copy.read_values(self._source, keys, dialect)
-        if self._existing([value.key for value in values]):
-            repeated = self._log.among(self._db, keys)
+        if self._count_existing([value.key for value in values]):
+            repeated = self._log.find_recorded(self._db, keys)
             values = [value for value in values if value.key not in repeated]
             # Unlike RESTORE, these commands would write over another client's key.
-            if foreign_keys := self._existing([value.key for value in values]):
+            if foreign_keys := self._count_existing([value.key for value in values]):
                 why = f"other clients created {foreign_keys} of its keys during the restore"
                 raise in_use(self._address, why, "all workers and producers stopped")
         self._log.add(self._db, [value.key for value in values])
@@ -161,7 +166,7 @@ class Transfer:
             require(ErrorReply(str(error)), "a key", self._address)
         return [value.key for value in values if value.expires]
 
-    def _existing(self, keys: Sequence[bytes]) -> int:
+    def _count_existing(self, keys: Sequence[bytes]) -> int:
         reply = self._target.call("EXISTS", *keys) if keys else 0
         require(reply, "the keys", self._address)
         return replies.count(reply)
@@ -170,12 +175,12 @@ class Transfer:
 def require(reply: Reply, what: str, address: Address) -> None:
     """Raise `target.refused` if `reply` is an error. `what` describes the rejected write."""
     if isinstance(reply, ErrorReply):
-        do = (
+        advice = (
             "restore into a directory instead, and then start a server on it:\n"
             f"  {PLAIN.sturdis('up', '--data', 'DIR')}"
         )
         if reply.text.startswith("NOPERM"):
-            do = (
+            advice = (
                 "connect as a user with that permission: pass --into redis://USER@HOST:PORT, and "
                 "put the password in REDISCLI_AUTH"
             )
@@ -183,7 +188,7 @@ def require(reply: Reply, what: str, address: Address) -> None:
             "target.refused",
             f"{address} refuses {what}",
             why=reply.text,
-            do=do,
+            do=advice,
         )
 
 

@@ -61,13 +61,13 @@ class CopyFolder:
     def __init__(self, path: Path, again: str = "", source: Files | None = None) -> None:
         self._source = source or LocalFiles()
         self._path = path.absolute()
-        self._again = again or f"{sturdis()} copy DIR"
+        self._retry_command = again or f"{sturdis()} copy DIR"
         """The command to suggest after a failure, with DIR as the placeholder for a directory."""
         self.work = self._path / UNFINISHED
         self.parts = self.work / data_folder.AOF_FOLDER
 
     @contextlib.contextmanager
-    def unfinished(self) -> Iterator[None]:
+    def open_work_dir(self) -> Iterator[None]:
         """Create and lock the work directory, and remove it when the block ends.
 
         Leftovers of a copy that was killed are removed as well.
@@ -77,21 +77,21 @@ class CopyFolder:
             FormatError: `format.newer`: a newer Sturdis has recorded state for this path.
         """
         programs.recall(self._path)
-        with self.writing():
+        with self.translate_write_errors():
             is_new = not os.path.lexists(self._path)
             if not is_new:
                 self._require_empty()
                 if rights.is_exposed(self._path):
-                    raise self._foreign_owner()
+                    raise self._wrong_owner_error()
             self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.work.mkdir(mode=0o700, exist_ok=True)
             # Lock a file: network file systems cannot lock a directory.
             flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
             lock = os.open(self.work / "lock", flags, 0o600)
         try:
-            self._acquire(lock)
+            self._acquire_lock(lock)
             try:
-                with self.writing():
+                with self.translate_write_errors():
                     self._require_empty()  # another copy may have ended before the lock was taken
                     shutil.rmtree(self.parts, ignore_errors=True)
                     self.parts.mkdir(mode=0o700)
@@ -105,7 +105,7 @@ class CopyFolder:
         finally:
             os.close(lock)
 
-    def manifest(self, origin: AofLocation) -> Manifest:
+    def read_manifest(self, origin: AofLocation) -> Manifest:
         """Read the source server's current manifest.
 
         Raises:
@@ -114,8 +114,8 @@ class CopyFolder:
         """
         path = Path(origin.folder) / origin.manifest
         try:
-            is_here = isinstance(self._source, LocalFiles)
-            text = local_files.read_small(path) if is_here else b"".join(self._source.read(path))
+            is_local = isinstance(self._source, LocalFiles)
+            text = local_files.read_small(path) if is_local else b"".join(self._source.read(path))
         except OSError as error:
             raise copying.files_elsewhere(origin, f"{path}: {error.strerror}") from error
         return guard.read_manifest(str(path), text)
@@ -131,18 +131,21 @@ class CopyFolder:
         Raises:
             DataError: `data.corrupt`, `data.torn_earlier` or `data.not_writable`.
         """
-        with self.writing():
-            sources = [Path(origin.folder) / os.fsdecode(item.name) for item in manifest.loaded]
+        with self.translate_write_errors():
+            sources = [
+                Path(origin.folder) / os.fsdecode(item.name) for item in manifest.active_files
+            ]
             total = sum(map(self._source.size, sources))
             done = 0
             for path in sources:
                 for size in _write_file(self._source.read(path), self.parts / path.name):
                     done += size
                     tell(CopyProgress("copying", done, max(done, total), "bytes"))
-            checked = [
-                self._check(item, last=item is manifest.loaded[-1]) for item in manifest.loaded
+            truncated_bytes = [
+                self._verify_and_truncate(item, last=item is manifest.active_files[-1])
+                for item in manifest.active_files
             ]
-        return sum(checked)
+        return sum(truncated_bytes)
 
     def finish(self, origin: AofLocation, manifest: Manifest, left_out: int) -> Copied:
         """Write the manifest and the server version, and move the copy into place.
@@ -152,9 +155,9 @@ class CopyFolder:
         """
         record = binaries.record(origin.server)
         program = programs.recall(Path(origin.folder).parent)
-        with self.writing():
+        with self.translate_write_errors():
             local_files.write_durably(
-                self.parts / guard.MANIFEST, Manifest(manifest.loaded).write()
+                self.parts / guard.MANIFEST, Manifest(manifest.active_files).write()
             )
             content = msgspec.json.format(msgspec.json.encode(record))
             local_files.write_durably(self.work / data_folder.RECORD, content)
@@ -173,7 +176,7 @@ class CopyFolder:
         server = str(record.server)
         return Copied(origin.address, str(self._path), tuple(names), size, left_out, server)
 
-    def _check(self, entry: ManifestEntry, *, last: bool) -> int:
+    def _verify_and_truncate(self, entry: ManifestEntry, *, last: bool) -> int:
         path = self.parts / os.fsdecode(entry.name)
         if entry.kind is FileKind.BASE:
             is_rdb = servers.format_of(ends(path)[0]) is not None
@@ -188,7 +191,7 @@ class CopyFolder:
             guard.decide(str(path), result, last=last)
         os.truncate(path, result.safe_end)
         local_files.sync_folder(path)
-        return result.excess
+        return result.tail_size
 
     def _require_empty(self) -> None:
         names = {item.name for item in self._path.iterdir()} if self._path.is_dir() else {"a file"}
@@ -198,10 +201,10 @@ class CopyFolder:
                 "data.not_empty",
                 f"{self._path} already exists and is not an empty directory",
                 why="the copy must not be mixed with other files",
-                do=f"use an empty or new directory:\n  {self._again}",
+                do=f"use an empty or new directory:\n  {self._retry_command}",
             )
 
-    def _acquire(self, lock: int) -> None:
+    def _acquire_lock(self, lock: int) -> None:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -212,21 +215,21 @@ class CopyFolder:
                 do="wait for it to finish, or copy to a different directory",
             ) from error
 
-    def _foreign_owner(self) -> DataError:
+    def _wrong_owner_error(self) -> DataError:
         return DataError(
             "data.not_writable",
             f"{self._path} belongs to another user",
             why=f"the user with ID {self._path.stat().st_uid} would be able to read every job in "
             "the copy",
-            do=f"use a directory that you own, or a new one:\n  {self._again}",
+            do=f"use a directory that you own, or a new one:\n  {self._retry_command}",
         )
 
-    def writing(self) -> AbstractContextManager[None]:
+    def translate_write_errors(self) -> AbstractContextManager[None]:
         """Return a context manager that converts write failures to `data.not_writable`."""
         return data_folder.refusing(
             self._path,
             what="cannot write the copy to {}",
-            do=f"free some disk space, or use a different directory:\n  {self._again}",
+            do=f"free some disk space, or use a different directory:\n  {self._retry_command}",
         )
 
 
@@ -241,9 +244,9 @@ def installed_server(folder: Path) -> str | None:
     return None
 
 
-def _write_file(content: Iterator[bytes], to: Path) -> Iterator[int]:
+def _write_file(content: Iterator[bytes], destination: Path) -> Iterator[int]:
     """Write and fsync a new file, yielding the size of each chunk."""
-    with to.open("xb") as writer:
+    with destination.open("xb") as writer:
         for chunk in content:
             writer.write(chunk)
             yield len(chunk)

@@ -58,12 +58,12 @@ def refuse_unloadable(source: Link, target: Link) -> None:
         load, delete = ("FUNCTION", "LOAD", renamed), ("FUNCTION", "DELETE", TRIAL)
         *queued, executed = target.call_all([("MULTI",), load, delete, ("EXEC",)])
         results = (*queued, *(executed if isinstance(executed, tuple) else (executed,)))
-        refused = next((result.text for result in results if isinstance(result, ErrorReply)), "")
-        if refused:
+        error_text = next((result.text for result in results if isinstance(result, ErrorReply)), "")
+        if error_text:
             raise MigrateError(
                 "migrate.not_suited",
                 f"the new server cannot load the function library {name.decode()}",
-                why=refused,
+                why=error_text,
                 do="fix the library, or delete it on the old server with FUNCTION DELETE if it "
                 "is unused",
             )

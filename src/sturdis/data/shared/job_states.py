@@ -62,35 +62,35 @@ _GONE = JobLastSeen(REMOVED)
 
 def told(db: int, commands: Sequence[Words]) -> Iterator[tuple[Job, JobLastSeen]]:
     """Yield the job states that one command or transaction implies, in order."""
-    for words in commands:
-        name = words[0].upper()
-        if name in _STATE_COMMANDS and len(words) > 1:
-            yield from _states_from(name, db, words, commands)
+    for args in commands:
+        name = args[0].upper()
+        if name in _STATE_COMMANDS and len(args) > 1:
+            yield from _states_from(name, db, args, commands)
 
 
 def _states_from(
-    name: bytes, db: int, words: Words, unit: Sequence[Words]
+    name: bytes, db: int, args: Words, transaction: Sequence[Words]
 ) -> Iterator[tuple[Job, JobLastSeen]]:
     if name in (b"DEL", b"UNLINK"):
-        deleted = set(words[1:])
-        for key in words[1:]:
+        deleted = set(args[1:])
+        for key in args[1:]:
             job_key = layout.as_job_key(key)
             # `ID:logs` belongs to job ID, and is not a job itself
             if not (job_key and job_key.owner in deleted):
                 yield from ((job, _GONE) for job in _jobs_at(db, key))
         return
-    base, part = split(words[1])
-    if _sets_processed_on(words):
-        if _locks(unit, words[1]):
-            yield from ((job, _IN_LIST[b"active"]) for job in _jobs_at(db, words[1]))
+    base, part = split(args[1])
+    if _sets_processed_on(args):
+        if _locks(transaction, args[1]):
+            yield from ((job, _IN_LIST[b"active"]) for job in _jobs_at(db, args[1]))
     elif part in LISTS:
         # BullMQ 3 inserts prioritized jobs with LINSERT
-        added = {b"LPUSH": words[2:], b"RPUSH": words[2:], b"LINSERT": words[4:5]}.get(name, ())
-        yield from ((Job(db, _intern(base), word), _IN_LIST[part]) for word in added)
+        added = {b"LPUSH": args[2:], b"RPUSH": args[2:], b"LINSERT": args[4:5]}.get(name, ())
+        yield from ((Job(db, _intern(base), arg), _IN_LIST[part]) for arg in added)
     elif part in SETS and name == b"ZADD":
         base, part = _intern(base), _intern(part)
         yield from (
-            (Job(db, base, job_id), JobLastSeen(part, score)) for score, job_id in _members(words)
+            (Job(db, base, job_id), JobLastSeen(part, score)) for score, job_id in _members(args)
         )
 
 
@@ -107,17 +107,17 @@ def _intern(text: bytes) -> bytes:
     return text
 
 
-def _sets_processed_on(words: Words) -> bool:
+def _sets_processed_on(args: Words) -> bool:
     """Return whether a command sets a job's `processedOn`."""
-    return words[0].upper() in (b"HSET", b"HMSET") and b"processedOn" in words[2::2]
+    return args[0].upper() in (b"HSET", b"HMSET") and b"processedOn" in args[2::2]
 
 
-def _locks(unit: Sequence[Words], key: bytes) -> bool:
-    return key + b":lock" in (words[1] for words in unit if len(words) > 1)
+def _locks(transaction: Sequence[Words], key: bytes) -> bool:
+    return key + b":lock" in (args[1] for args in transaction if len(args) > 1)
 
 
-def _members(words: Words) -> Iterator[tuple[bytes, bytes]]:
-    rest = list(words[2:])
+def _members(args: Words) -> Iterator[tuple[bytes, bytes]]:
+    rest = list(args[2:])
     while rest and rest[0].upper() in _FLAGS:
         rest.pop(0)
     return zip(rest[::2], rest[1::2], strict=False)
@@ -154,26 +154,26 @@ def explicit(words: Words, unit: Sequence[Words]) -> tuple[Words, ...] | None:
     return removed, (b"RPUSH" if pushes_right else b"LPUSH", words[2], job_id)
 
 
-def _fetched_job(base: bytes, unit: Sequence[Words]) -> bytes | None:
+def _fetched_job(base: bytes, transaction: Sequence[Words]) -> bytes | None:
     """Return the ID of the job that a transaction locks, or whose `processedOn` it sets."""
-    for words in unit:
-        name, key = words[0].upper(), words[1] if len(words) > 1 else b""
+    for args in transaction:
+        name, key = args[0].upper(), args[1] if len(args) > 1 else b""
         if not key.startswith(base + b":"):
             continue
         rest = key[len(base) + 1 :]
         if name == b"SET" and rest.endswith(b":lock"):
             return rest[: -len(b":lock")]
-        if _sets_processed_on(words):
+        if _sets_processed_on(args):
             return rest
     return None
 
 
 def event(commands: Sequence[Words]) -> tuple[int, int] | None:
     """Return the stream ID of the first XADD, or None. These IDs are increasing and unique."""
-    for words in commands:
-        if words[0].upper() == b"XADD":
-            for word in words[2:]:
-                if match := _EVENT_ID.fullmatch(word):
+    for args in commands:
+        if args[0].upper() == b"XADD":
+            for arg in args[2:]:
+                if match := _EVENT_ID.fullmatch(arg):
                     return int(match[1]), int(match[2])
     return None
 
@@ -261,7 +261,7 @@ class QueueJobs:
         """Return whether an entry is a worker wake-up marker, not a Bull job with the same ID."""
         return is_marker(entry) and entry not in self.hashes
 
-    def places(self) -> Mapping[bytes, Counter[bytes]]:
+    def count_occurrences(self) -> Mapping[bytes, Counter[bytes]]:
         """Return how often each job occurs in each state."""
         occurrences: dict[bytes, Counter[bytes]] = {}
         for part, ids in self.states.items():
@@ -269,10 +269,10 @@ class QueueJobs:
                 occurrences.setdefault(job_id, Counter())[part] += 1
         return occurrences
 
-    def counts(self) -> dict[str, int]:
+    def count_by_state(self) -> dict[str, int]:
         """Count the jobs by state, omitting empty states."""
-        counted = {part.decode(): len(ids) for part, ids in self.states.items() if ids}
-        return counted | ({ORPHAN: len(self.orphans)} if self.orphans else {})
+        counts = {part.decode(): len(ids) for part, ids in self.states.items() if ids}
+        return counts | ({ORPHAN: len(self.orphans)} if self.orphans else {})
 
 
 @dataclass(frozen=True)
@@ -282,19 +282,19 @@ class QueueSurvey:
     queues: tuple[QueueJobs, ...]
     keys: Mapping[int, int]
 
-    def counts(self) -> dict[str, dict[str, int]]:
+    def count_jobs(self) -> dict[str, dict[str, int]]:
         """Count jobs by queue and state. Outside database 0, the name includes the database."""
-        return {key_name(queue.db, queue.base): queue.counts() for queue in self.queues}
+        return {key_name(queue.db, queue.base): queue.count_by_state() for queue in self.queues}
 
-    def doubled(self) -> Iterator[str]:
+    def describe_duplicates(self) -> Iterator[str]:
         """Describe each job that appears more than once, in the same or different states."""
         for queue in self.queues:
-            for job_id, places in queue.places().items():
-                if places.total() > 1 and not queue.is_marker(job_id):
-                    states = ", ".join(sorted(part.decode() for part in places.elements()))
+            for job_id, occurrences in queue.count_occurrences().items():
+                if occurrences.total() > 1 and not queue.is_marker(job_id):
+                    states = ", ".join(sorted(part.decode() for part in occurrences.elements()))
                     yield f"{key_name(queue.db, queue.base + b':' + job_id)} ({states})"
 
-    def taken(self) -> Iterator[str]:
+    def describe_id_collisions(self) -> Iterator[str]:
         """Describe each job that the next new job would overwrite, by reusing its ID."""
         for queue in self.queues:
             next_id = b"%d" % (queue.counter + 1)
@@ -318,5 +318,5 @@ class Resolution:
     why: str
 
     def __str__(self) -> str:
-        shown = b" ".join(self.words).decode(errors="backslashreplace")
-        return f"SELECT {self.db}; {shown}" if self.db else shown
+        command = b" ".join(self.words).decode(errors="backslashreplace")
+        return f"SELECT {self.db}; {command}" if self.db else command

@@ -51,8 +51,8 @@ class Value(NamedTuple):
 def is_before_7(link: Link) -> bool:
     """Return whether the server reports a version older than Redis 7.0."""
     fields = info(link, "server")
-    release = None if isinstance(fields, Unseen) else servers.release_of(*servers.told(fields))
-    return release is not None and release.too_old
+    version = None if isinstance(fields, Unseen) else servers.release_of(*servers.told(fields))
+    return version is not None and version.is_too_old
 
 
 def is_dragonfly(link: Link) -> bool:
@@ -118,14 +118,14 @@ def read_values(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[V
     # Read expiries before values. Otherwise a lock that expires in between would be copied without
     # a TTL.
     expiries = _expiries(source, list(kinds), dialect)
-    first = ask(source, (FIRST[kind](key) for key, kind in kinds.items()), measure=False)
+    first_pages = ask(source, (FIRST[kind](key) for key, kind in kinds.items()), measure=False)
     return [
         Value(
             key,
             expiry != LASTS or (kind == "hash" and dialect.fields_expire),
             _writes(source, key, kind, reply, expiry, dialect),
         )
-        for (key, kind), reply, expiry in zip(kinds.items(), first, expiries, strict=True)
+        for (key, kind), reply, expiry in zip(kinds.items(), first_pages, expiries, strict=True)
         if reply is not None and expiry != EXPIRED
     ]
 
@@ -169,24 +169,24 @@ def _elements(source: Link, key: bytes, kind: str, reply: Reply) -> Iterator[Seq
     if kind == "string":
         yield (reply,)
         return
-    read = 0
+    offset = 0
     while isinstance(reply, tuple) and reply:
-        following: Command | None = None
+        next_command: Command | None = None
         if kind in {"hash", "set"}:
             cursor, elements = reply
             if cursor != b"0":
                 command, _key, _cursor, *options = FIRST[kind](key)
-                following = (command, key, text(cursor), *options)
+                next_command = (command, key, text(cursor), *options)
         else:
             elements = reply
-            read += AT_ONCE
+            offset += AT_ONCE
             if len(elements) >= AT_ONCE:
-                following = _next_range(key, kind, read, elements)
+                next_command = _next_range(key, kind, offset, elements)
         if isinstance(elements, tuple) and elements:
             yield elements
-        if following is None:
+        if next_command is None:
             return
-        (reply,) = ask(source, [following], measure=False)
+        (reply,) = ask(source, [next_command], measure=False)
 
 
 def _next_range(key: bytes, kind: str, start: int, elements: Sequence[Reply]) -> Command:
@@ -213,7 +213,7 @@ def _field_expiries(
 
 def _write_scores(key: bytes, elements: Sequence[Reply]) -> list[Command]:
     pairs = zip(elements[1::2], elements[::2], strict=True)
-    return [("ZADD", key, *_words([word for pair in pairs for word in pair]))]
+    return [("ZADD", key, *_words([item for pair in pairs for item in pair]))]
 
 
 def _write_entries(key: bytes, entries: Sequence[Reply]) -> list[Command]:
@@ -241,16 +241,16 @@ def _end_of_stream(source: Link, key: bytes, dialect: Dialect) -> Iterator[Comma
     """Yield the commands that restore a stream's last id, counters and consumer groups."""
     (reply,) = ask(source, [("XINFO", "STREAM", key)])
     stream = fields_of(reply)
-    last = text(stream["last-generated-id"])
-    if last == "0-0":  # XADD would use up an ID
+    last_id = text(stream["last-generated-id"])
+    if last_id == "0-0":  # XADD would use up an ID
         yield ("XGROUP", "CREATE", key, "", "0", "MKSTREAM")
         yield ("XGROUP", "DESTROY", key, "")
     elif not count(stream.get("length")):
-        yield ("XADD", key, last, "empty", "")
+        yield ("XADD", key, last_id, "empty", "")
         yield ("XTRIM", key, "MAXLEN", 0)
     added, deleted = count(stream.get("entries-added")), text(stream.get("max-deleted-entry-id"))
     counters = ("ENTRIESADDED", added, "MAXDELETEDID", deleted) if dialect.has_counters else ()
-    yield ("XSETID", key, last, *counters)
+    yield ("XSETID", key, last_id, *counters)
     if count(stream.get("groups")):
         (groups,) = ask(source, [("XINFO", "GROUPS", key)])
         for group in map(fields_of, array(groups)):
@@ -262,8 +262,12 @@ def _group(
 ) -> Iterator[Command]:
     """Yield the commands that recreate a consumer group, its consumers and pending entries."""
     (name,) = _words((group["name"],))
-    read = group.get("entries-read")
-    counter = ("ENTRIESREAD", read) if isinstance(read, int) and dialect.has_counters else ()
+    entries_read = group.get("entries-read")
+    counter = (
+        ("ENTRIESREAD", entries_read)
+        if isinstance(entries_read, int) and dialect.has_counters
+        else ()
+    )
     yield ("XGROUP", "CREATE", key, name, text(group["last-delivered-id"]), *counter)
     (consumers,) = ask(source, [("XINFO", "CONSUMERS", key, name)])
     for consumer in map(fields_of, array(consumers)):
@@ -273,16 +277,16 @@ def _group(
         for entry, owner, idle, deliveries in map(array, pending):
             # Dragonfly interprets the IDLE argument as a timestamp.
             delivered = int(time.time() * 1000) - count(idle)
-            since = ("TIME", delivered) if dialect.to_dragonfly else ("IDLE", count(idle))
-            state = (*since, "RETRYCOUNT", count(deliveries), "FORCE", "JUSTID")
+            idle_args = ("TIME", delivered) if dialect.to_dragonfly else ("IDLE", count(idle))
+            state = (*idle_args, "RETRYCOUNT", count(deliveries), "FORCE", "JUSTID")
             yield ("XCLAIM", key, name, *_words((owner,)), 0, text(entry), *state)
             start = f"({text(entry)}"
 
 
 def fields_of(reply: Reply) -> dict[str, Reply]:
     """Convert a flat list of names and values to a dict. An error reply gives an empty dict."""
-    words = array(reply)
-    return dict(zip(map(text, words[::2]), words[1::2], strict=True))
+    items = array(reply)
+    return dict(zip(map(text, items[::2]), items[1::2], strict=True))
 
 
 def _unknown(key: bytes, kind: str) -> MigrateError:

@@ -124,13 +124,13 @@ def _orphan_states(
     dependencies = (("EXISTS", queue.key(job + b":dependencies")) for queue, job in orphans)
     priorities = (("EXISTS", queue.key("pc")) for queue, _job in orphans)
     states: dict[Queue, dict[bytes, JobLastSeen]] = {queue: {} for queue in ids_by_queue}
-    answers = zip(orphans, hashes, ask(link, dependencies), ask(link, priorities), strict=True)
-    for (queue, job), fields, waits, has_priorities in answers:
+    rows = zip(orphans, hashes, ask(link, dependencies), ask(link, priorities), strict=True)
+    for (queue, job), fields, has_dependencies, has_priorities in rows:
         values = [value if isinstance(value, bytes) else None for value in array(fields)]
         if values[0] is None:  # not a job hash, since every job has a timestamp
             continue
         states[queue][job] = job_states.state_by_hash(
-            values, waits=waits == 1, has_priorities=has_priorities == 1
+            values, waits=has_dependencies == 1, has_priorities=has_priorities == 1
         )
     return states
 
@@ -161,15 +161,15 @@ class Scratch:
 
     def __init__(self, server: Server) -> None:
         self.server = server
-        self._top = Path()
-        self._number = 0
+        self._root = Path()
+        self._folder_count = 0
 
     def __enter__(self) -> Self:
-        self._top = Path(tempfile.mkdtemp(prefix="sturdis-repair-"))
+        self._root = Path(tempfile.mkdtemp(prefix="sturdis-repair-"))
         return self
 
     def __exit__(self, *_error: object) -> None:
-        shutil.rmtree(self._top, ignore_errors=True)
+        shutil.rmtree(self._root, ignore_errors=True)
 
     def folder(self, manifest: Manifest, contents: Mapping[bytes, Content]) -> "ScratchFolder":
         """Write a set of files; the last is a real copy, the others may be symlinks.
@@ -177,24 +177,24 @@ class Scratch:
         Raises:
             DataError: `data.no_room`.
         """
-        self._number += 1
-        folder = ScratchFolder(self._top / str(self._number), self.server, manifest)
-        with _reporting_disk_errors(self._top):
+        self._folder_count += 1
+        folder = ScratchFolder(self._root / str(self._folder_count), self.server, manifest)
+        with _reporting_disk_errors(self._root):
             folder.write(contents)
         return folder
 
-    def commands(self) -> dict[bytes, int]:
+    def read_command_arities(self) -> dict[bytes, int]:
         """Ask an empty server for the arities of its write commands.
 
         The result is empty if the server fails to start. The error is reported later, when a
         candidate repair is loaded.
         """
-        self._number += 1
-        folder = ScratchFolder(self._top / str(self._number), self.server, Manifest(()))
-        with _reporting_disk_errors(self._top):
+        self._folder_count += 1
+        folder = ScratchFolder(self._root / str(self._folder_count), self.server, Manifest(()))
+        with _reporting_disk_errors(self._root):
             folder.path.mkdir()
-        with contextlib.suppress(EndedError), folder.loaded() as server:
-            return server.commands()
+        with contextlib.suppress(EndedError), folder.run_server() as server:
+            return server.read_command_arities()
         return {}
 
 
@@ -205,14 +205,14 @@ class ScratchFolder:
         self.path = path
         self._server = server
         self._manifest = manifest
-        self._parts = path / guard.FOLDER
+        self._aof_dir = path / guard.FOLDER
 
     def write(self, contents: Mapping[bytes, Content]) -> None:
         """Write the manifest, and the files that it lists."""
-        self._parts.mkdir(parents=True)
-        last = self._manifest.loaded[-1].name if self._manifest.loaded else b""
-        for entry in self._manifest.loaded:
-            path, content = self._parts / os.fsdecode(entry.name), contents[entry.name]
+        self._aof_dir.mkdir(parents=True)
+        last = self._manifest.active_files[-1].name if self._manifest.active_files else b""
+        for entry in self._manifest.active_files:
+            path, content = self._aof_dir / os.fsdecode(entry.name), contents[entry.name]
             if isinstance(content, Path) and entry.name != last:
                 path.symlink_to(content.absolute())
             elif isinstance(content, Path):
@@ -220,31 +220,31 @@ class ScratchFolder:
             else:
                 with path.open("wb") as file:
                     file.writelines(content())
-        (self._parts / guard.MANIFEST).write_bytes(self._manifest.write())
+        (self._aof_dir / guard.MANIFEST).write_bytes(self._manifest.write())
 
-    def file(self, name: bytes) -> Path:
+    def get_path(self, name: bytes) -> Path:
         """Return the path of a file in `appendonlydir`."""
-        return self._parts / os.fsdecode(name)
+        return self._aof_dir / os.fsdecode(name)
 
     @property
-    def last(self) -> Path:
+    def last_file(self) -> Path:
         """The file that the server appends to."""
-        return self.file(self._manifest.loaded[-1].name)
+        return self.get_path(self._manifest.active_files[-1].name)
 
     def read_manifest(self) -> Manifest:
         """Return the manifest as the server last wrote it."""
-        return manifests.parse((self._parts / guard.MANIFEST).read_bytes())
+        return manifests.parse((self._aof_dir / guard.MANIFEST).read_bytes())
 
-    def cut_last(self, size: int) -> None:
+    def truncate_last_file(self, size: int) -> None:
         """Truncate the last file to `size` bytes."""
-        os.truncate(self.last, size)
+        os.truncate(self.last_file, size)
 
     def remove(self) -> None:
         """Delete the folder now, to free disk space."""
         shutil.rmtree(self.path, ignore_errors=True)
 
     @contextlib.contextmanager
-    def loaded(
+    def run_server(
         self, *settings: str, meanwhile: Callable[[], None] = lambda: None
     ) -> Iterator["ScratchServer"]:
         """Start a server on the folder, wait until it has loaded, and kill it after the block.
@@ -272,7 +272,7 @@ class ScratchServer:
         self.link = link
         self._folder = folder
 
-    def survey(self) -> QueueSurvey:
+    def scan_queues(self) -> QueueSurvey:
         """Read the queues of all databases."""
         return survey_queues(self.link)
 
@@ -280,7 +280,7 @@ class ScratchServer:
         """Return the number of keys in each non-empty database."""
         return _key_counts(self.link)
 
-    def existing(self, db: int, keys: Sequence[bytes]) -> frozenset[bytes]:
+    def filter_existing_keys(self, db: int, keys: Sequence[bytes]) -> frozenset[bytes]:
         """Return the subset of `keys` that exist in database `db`."""
         _selected, count = ask(self.link, (("SELECT", db), ("EXISTS", *keys)))
         if count == len(keys):
@@ -288,11 +288,11 @@ class ScratchServer:
         replies = ask(self.link, (("EXISTS", key) for key in keys)) if count else []
         return frozenset(key for key, exists in zip(keys, replies, strict=False) if exists)
 
-    def commands(self) -> dict[bytes, int]:
+    def read_command_arities(self) -> dict[bytes, int]:
         """Return the arity of each command that can appear in an AOF, for the AOF scanner."""
         return write_commands(self.link)
 
-    def refused(self) -> tuple[str, ...]:
+    def read_load_errors(self) -> tuple[str, ...]:
         """Return the log messages for commands that the server rejected while loading."""
         lines = scratch.last_words(self._folder.path).splitlines()
         return tuple(line.partition(" == ")[2] for line in lines if "== CRITICAL ==" in line)
@@ -318,7 +318,7 @@ class ScratchServer:
                     why=error.text,
                     do=f"try a different server version:\n  {sturdis()} repair DIR --server PATH",
                 )  # fmt: skip
-        return self._folder.last.stat().st_size
+        return self._folder.last_file.stat().st_size
 
     def rewrite(self) -> Manifest | None:
         """Rewrite the AOF, and return the new manifest; None if the rewrite failed."""
@@ -329,11 +329,11 @@ class ScratchServer:
         failed = rewrite.anew(self.link, read_info) or rewrite.failure(read_info())
         return None if failed else self._folder.read_manifest()
 
-    def mark(self) -> None:
+    def write_test_key(self) -> None:
         """Write a test key, to check that later appends load too."""
         self.link.call_all([("SELECT", 0), ("SET", MARK, "1")])
 
-    def unmark(self) -> bool:
+    def delete_test_key(self) -> bool:
         """Delete the test key, and return whether it existed."""
         return self.link.call_all([("SELECT", 0), ("DEL", MARK)])[-1] == 1
 

@@ -53,8 +53,8 @@ def look(cluster: Cluster, spec: Spec) -> Archiving:
             raise
         return Archiving(is_known=True)
     if newest is None:
-        trouble = _not_created(cluster, spec)
-        return Archiving(is_known=trouble is not None, trouble=trouble)
+        problem = _not_created(cluster, spec)
+        return Archiving(is_known=problem is not None, trouble=problem)
     log = kubernetes_pod.log(cluster, newest, archive.COMPONENT)
     return judge(spec, newest, log, cluster.commands)
 
@@ -64,18 +64,18 @@ def _not_created(cluster: Cluster, spec: Spec) -> Trouble | None:
     deployment = cluster.get(Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace))
     for condition in ((deployment or {}).get("status") or {}).get("conditions") or ():
         if (condition["type"], condition["status"]) == ("ReplicaFailure", "True"):
-            why, do = condition.get("message", ""), "fix the quota or policy that rejects it"
+            why, advice = condition.get("message", ""), "fix the quota or policy that rejects it"
             if "serviceaccount" in why.lower():
-                do = f"create the ServiceAccount {spec.archive.service_account} and its role"
-            return Trouble("archive", "cannot create the backup pod", why, do)
+                advice = f"create the ServiceAccount {spec.archive.service_account} and its role"
+            return Trouble("archive", "cannot create the backup pod", why, advice)
     return None
 
 
 def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
     """Return an archiver's state, given its pod and the end of its log."""
-    pod_troubles = troubles(DeploymentState(pod=pod, logs={archive.COMPONENT: log}), commands)
-    if pod_troubles:
-        first = pod_troubles[0]
+    pod_problems = troubles(DeploymentState(pod=pod, logs={archive.COMPONENT: log}), commands)
+    if pod_problems:
+        first = pod_problems[0]
         if "secret" in first.why.lower():
             names = (
                 spec.archive.ca_secret,
@@ -83,21 +83,25 @@ def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
                 spec.archive.secret,
                 spec.access.password_secret,
             )
-            named = [name for name in names if name and f'"{name}"' in first.why]
-            name = named[0] if named else spec.archive.secret or spec.access.password_secret
+            mentioned_names = [name for name in names if name and f'"{name}"' in first.why]
+            name = (
+                mentioned_names[0]
+                if mentioned_names
+                else spec.archive.secret or spec.access.password_secret
+            )
             first = replace(first, do=f"create the Secret {name} with the required keys")
         return Archiving(is_known=True, trouble=first)
     failures = list(BEHIND.finditer(log))
     if not failures or UP_TO_DATE in log[failures[-1].end() :]:
         return Archiving(is_known=bool(log))
     logs = commands.kubectl("logs", f"deployment/{pod_scripts.archive_name(spec)}")
-    do = (
+    advice = (
         "check archive.store and the Secret in archive.secret. For details, read the backup "
         "pod's log:\n"
         f"  {logs}"
     )
-    trouble = Trouble("archive", failures[-1]["what"], failures[-1]["why"], do)
-    return Archiving(is_known=True, trouble=trouble)
+    problem = Trouble("archive", failures[-1]["what"], failures[-1]["why"], advice)
+    return Archiving(is_known=True, trouble=problem)
 
 
 def wait_for_image(cluster: Cluster, spec: Spec) -> None:
@@ -161,6 +165,8 @@ def start_first_proof(cluster: Cluster, spec: Spec) -> str:
             return ""
         cluster.apply(job)
     except ClusterError as error:
-        prove = cluster.commands.sturdis("archive prove")
-        return f"could not start the first restore test: {error.what}. Run it manually:\n  {prove}"
+        command = cluster.commands.sturdis("archive prove")
+        return (
+            f"could not start the first restore test: {error.what}. Run it manually:\n  {command}"
+        )
     return f"the first restore test of the backup will run within a minute, as {ref_of(job)}"

@@ -155,9 +155,9 @@ class Deployment:
         self._secret = secret
         self._proxy_seconds = proxy_seconds
         """Timeout for the proxy. None or 0 selects the default, since later steps need it."""
-        self._waiting = waiting
+        self._on_progress = waiting
         self._group = Group(cluster, spec)
-        secrets = [secret.manifest(spec)] if secret else []
+        secrets = [secret.to_manifest(spec)] if secret else []
         rendered = list(objects.deployment(spec).values())
         namespaces = [item for item in rendered if item["kind"] == NAMESPACE.kind]
         rest = [item for item in rendered if item["kind"] != NAMESPACE.kind]
@@ -181,8 +181,8 @@ class Deployment:
         cluster, spec = self.cluster, self.spec
         refs = [ref_of(item) for item in self.objects if item["kind"] != NAMESPACE.kind]
         kinds = {ref.kind for ref in refs}
-        unserved = frozenset(kind for kind in kinds if not cluster.serves(kind))
-        pod = self._pod()
+        unserved = frozenset(kind for kind in kinds if not cluster.supports_kind(kind))
+        pod = self._get_server_pod()
         live = {ref: cluster.get(ref) for ref in refs if ref.kind not in unserved}
         claim = cluster.get(Ref(CLAIM, metadata.claim_name(spec), spec.namespace))
         return Facts(
@@ -192,22 +192,22 @@ class Deployment:
             unserved=unserved,
             pod=pod,
             claim=claim,
-            storage_class=self._storage_class(claim),
+            storage_class=self._get_storage_class(claim),
             secret_keys=(
                 frozenset(self._secret.passwords)
                 if self._secret
-                else self._keys_of(spec.access.password_secret)
+                else self._read_secret_keys(spec.access.password_secret)
             ),
-            watch_secret_keys=self._keys_of(spec.monitoring.watch.secret),
-            page_secret_keys=self._keys_of(spec.monitoring.board.password_secret),
-            applications=self._applications(),
-            server=self._server(pod),
+            watch_secret_keys=self._read_secret_keys(spec.monitoring.watch.secret),
+            page_secret_keys=self._read_secret_keys(spec.monitoring.board.password_secret),
+            applications=self._list_argocd_applications(),
+            server=self._query_server_version(pod),
             persistence=ask_persistence(cluster, spec, pod, live),
             service_pods=pods_of_services(cluster, spec, live),
-            logins=self._unknown_logins(pod),
+            logins=self._find_new_logins(pod),
         )
 
-    def with_topology(self, found: Facts) -> Facts:
+    def add_topology_facts(self, found: Facts) -> Facts:
         """Add the facts needed for a restart or topology change, including unused objects.
 
         Raises:
@@ -228,12 +228,12 @@ class Deployment:
             Ref(kind, render_watch.name(spec), spec.namespace)
             for kind in (NETWORK_POLICY, DEPLOYMENT)
         )
-        optional = (*topology.group_refs(spec), *watcher, *self._config_maps_of_full_profile())
+        optional = (*topology.group_refs(spec), *watcher, *self._iter_unused_config_maps())
         unwanted = (ref for ref in optional if ref not in found.live)
-        found = replace(found, leftovers=self._existing(unwanted))
+        found = replace(found, leftovers=self._fetch_existing(unwanted))
         if hand_over.has_sentinels(live):
             nodes = nodes_of_servers(self.cluster, spec)
-            found = replace(found, members=self._group.look(), nodes=nodes)
+            found = replace(found, members=self._group.inspect_members(), nodes=nodes)
         if not topology.is_changed(spec, found):
             return found
         names = (metadata.claim_name(spec, number) for number in range(1, metadata.SERVERS))
@@ -241,49 +241,49 @@ class Deployment:
         return replace(
             found,
             earlier_claims=tuple(
-                self._existing(Ref(CLAIM, name, spec.namespace) for name in names)
+                self._fetch_existing(Ref(CLAIM, name, spec.namespace) for name in names)
             ),
-            has_archiver=bool(self._existing([archiver])),
+            has_archiver=bool(self._fetch_existing([archiver])),
         )
 
-    def _config_maps_of_full_profile(self) -> Iterator[Ref]:
+    def _iter_unused_config_maps(self) -> Iterator[Ref]:
         """Yield the ConfigMaps that a change to the plain profile leaves unused."""
         spec = self.spec
         if not metadata.is_plain(spec):
             return
         yield Ref(CONFIG_MAP, dashboard.name(spec), spec.namespace)
         # `apply` never removes a backup, and its restore test mounts the scripts.
-        if not self._existing([Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace)]):
+        if not self._fetch_existing([Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace)]):
             yield Ref(CONFIG_MAP, workload.name(spec), spec.namespace)
 
-    def _existing(self, refs: Iterable[Ref]) -> dict[Ref, Manifest]:
+    def _fetch_existing(self, refs: Iterable[Ref]) -> dict[Ref, Manifest]:
         """Fetch the given objects, skipping any that are missing or not readable."""
         return {
             ref: manifest for ref in refs if isinstance(manifest := self._get_if_allowed(ref), dict)
         }
 
-    def _pod(self) -> Manifest | None:
+    def _get_server_pod(self) -> Manifest | None:
         """Return the server's pod.
 
         Among several, prefer one that is not ready: it blocks rollouts.
         """
-        pods = map(self.cluster.get, self._pods())
+        pods = map(self.cluster.get, self._iter_pod_refs())
         existing = [pod for pod in pods if pod is not None]
         return next(
             (pod for pod in existing if not is_ready(pod)), existing[0] if existing else None
         )
 
-    def _pods(self) -> Iterator[Ref]:
+    def _iter_pod_refs(self) -> Iterator[Ref]:
         for number in metadata.pod_numbers(self.spec):
             yield Ref(POD, metadata.pod_name(self.spec, number), self.spec.namespace)
 
-    def _storage_class(self, claim: Manifest | None) -> Manifest | Unseen | None:
+    def _get_storage_class(self, claim: Manifest | None) -> Manifest | Unseen | None:
         name = specs.storage_class(self.spec) or class_of(claim)
         if not name:
             return Unseen("the cluster will use its default StorageClass for a new PVC")
         return self._get_if_allowed(Ref(STORAGE_CLASS, name))
 
-    def _unknown_logins(self, pod: Manifest | None) -> Sequence[Login]:
+    def _find_new_logins(self, pod: Manifest | None) -> Sequence[Login]:
         """Return the Secret's passwords that a running server or sentinel does not accept yet.
 
         With replicas this matters even while a pod is down: its peers must accept it when it
@@ -293,15 +293,15 @@ class Deployment:
         if self._secret is not None or not is_up:
             return ()
         return tuple(
-            dict.fromkeys(login for _endpoint, new in self._missing_logins() for login in new)
+            dict.fromkeys(login for _endpoint, new in self._iter_missing_logins() for login in new)
         )
 
-    def _missing_logins(self) -> Iterator[tuple[tuple[Ref, str, int], Sequence[Login]]]:
+    def _iter_missing_logins(self) -> Iterator[tuple[tuple[Ref, str, int], Sequence[Login]]]:
         """Yield the pod, container, port and missing passwords of each server and sentinel."""
         containers = {objects.CONTAINER: REDIS_PORT}
         if metadata.is_replicated(self.spec):
             containers[workload.SENTINEL] = SENTINEL_PORT
-        for pod in self._pods():
+        for pod in self._iter_pod_refs():
             for container, port in containers.items():
                 missing = logins.unknown(self.cluster, self.spec, pod, container, port)
                 if not isinstance(missing, Unseen):
@@ -326,9 +326,9 @@ class Deployment:
         Raises:
             ClusterError: The cluster does not answer.
         """
-        return self.cluster.missing(rights)
+        return self.cluster.find_missing_permissions(rights)
 
-    def tried(self, step: Step, *, has_namespace: bool) -> Manifest:
+    def dry_run(self, step: Step, *, has_namespace: bool) -> Manifest:
         """Dry-run a step, and return the object as the API server would store it.
 
         Args:
@@ -340,12 +340,12 @@ class Deployment:
         """
         manifest = step.manifest or {}
         if not has_namespace and step.ref.kind.namespaced:
-            return self.cluster.trial(manifest, ANYWHERE)
+            return self.cluster.dry_run_create(manifest, ANYWHERE)
         if step.action is Action.RECREATE:
-            return self.cluster.trial(manifest)
+            return self.cluster.dry_run_create(manifest)
         return self.cluster.apply(manifest, dry_run=True, force=step.force)
 
-    def warnings(self) -> tuple[str, ...]:
+    def take_warnings(self) -> tuple[str, ...]:
         """Return the API server's admission warnings since the last call."""
         return self.cluster.take_warnings()
 
@@ -363,12 +363,12 @@ class Deployment:
         Raises:
             ClusterError: The server does not take them.
         """
-        for (pod, container, port), unknown in self._missing_logins():
+        for (pod, container, port), unknown in self._iter_missing_logins():
             if to_add := [login for login in unknown if login in new]:
                 logins.learn(self.cluster, pod, container, to_add, port)
         sturdis_login = next((login for login in new if login.user == STURDIS.name), None)
         if sturdis_login is not None and metadata.is_replicated(self.spec):
-            for pod in self._pods():
+            for pod in self._iter_pod_refs():
                 logins.renew(self.cluster, pod, workload.SENTINEL, sturdis_login)
 
     def rewrite(self, pod: Ref) -> None:
@@ -416,19 +416,19 @@ class Deployment:
         start, pause, timer = time.monotonic(), threading.Event(), TroubleTimer()
         while True:
             live = self.cluster.get(ref)
-            lacking = _lacking(live, on_every_node=on_every_node)
-            if not lacking:
+            reason = _lacking(live, on_every_node=on_every_node)
+            if not reason:
                 return
             problems = proxy_troubles(self.cluster, self.spec, live) if is_proxy else ()
-            elapsed, stage = time.monotonic() - start, f"{ref} {lacking}"
+            elapsed, stage = time.monotonic() - start, f"{ref} {reason}"
             if elapsed > seconds:
-                raise Progress(elapsed, "no cause was found", problems).overdue(
+                raise Progress(elapsed, "no cause was found", problems).timeout_error(
                     "cluster.not_serving",
                     f"{stage} after {seconds:g}s",
                     "check the pods and events:\n  "
                     + self.cluster.commands.kubectl("get", "pods,events"),
                 )
-            self._waiting(Progress(elapsed, stage, timer.lasting(problems, elapsed)))
+            self._on_progress(Progress(elapsed, stage, timer.filter_persistent(problems, elapsed)))
             pause.wait(SLICE_SECONDS)
 
     def merge(self, ref: Ref, changes: Manifest) -> None:
@@ -454,7 +454,7 @@ class Deployment:
             self.cluster.delete(ref, orphan=orphan, uid=uid)
         except ClusterError as error:
             # Ignore the conflict if the StatefulSet has already replaced the pod.
-            if error.code != "cluster.conflict" or ref.kind != POD or self._is_there(ref, uid):
+            if error.code != "cluster.conflict" or ref.kind != POD or self._exists(ref, uid):
                 raise
         if ref.kind != POD:  # the StatefulSet recreates a pod once it has terminated
             _wait_until_gone(self.cluster, ref, uid)
@@ -465,9 +465,9 @@ class Deployment:
         Raises:
             ClusterError: It may not be watched, or the connection broke.
         """
-        return DeploymentWatch(self.cluster, self.spec, seconds).scenes()
+        return DeploymentWatch(self.cluster, self.spec, seconds).watch_states()
 
-    def _is_there(self, ref: Ref, uid: str) -> bool:
+    def _exists(self, ref: Ref, uid: str) -> bool:
         live = self.cluster.get(ref)
         return live is not None and live["metadata"]["uid"] == uid
 
@@ -479,7 +479,7 @@ class Deployment:
                 raise
             return Unseen(error.why)
 
-    def _server(self, pod: Manifest | None) -> Server | None:
+    def _query_server_version(self, pod: Manifest | None) -> Server | None:
         """Query the running server's version if the config specifies a different image."""
         image = takeover.serving_image(pod)
         container = None if pod is None else takeover.server_container(pod["spec"])
@@ -494,7 +494,7 @@ class Deployment:
             return None
         return servers.parse_version_line(result.out.decode(errors="replace"), str(image))
 
-    def _keys_of(self, name: str | None) -> frozenset[str] | Unseen | None:
+    def _read_secret_keys(self, name: str | None) -> frozenset[str] | Unseen | None:
         """Return the non-empty keys of a Secret; None if it is missing or `name` is None."""
         if name is None:
             return None
@@ -503,9 +503,9 @@ class Deployment:
             return secret
         return frozenset(key for key, value in (secret.get("data") or {}).items() if value)
 
-    def _applications(self) -> frozenset[str]:
+    def _list_argocd_applications(self) -> frozenset[str]:
         with suppress_codes("cluster.forbidden"):
-            if self.cluster.serves(facts.APPLICATION):
+            if self.cluster.supports_kind(facts.APPLICATION):
                 applications = self.cluster.list(facts.APPLICATION)
                 return frozenset(item["metadata"]["name"] for item in applications)
         return frozenset()
@@ -519,9 +519,9 @@ def _lacking(workload: Manifest | None, *, on_every_node: bool) -> str:
         status = workload["status"]
         is_steady = status.get("availableReplicas") == workload["spec"]["replicas"]
         return "" if is_steady and status.get("updatedReplicas") else "has no new pod that is ready"
-    ready, wanted = ready_pods(workload)
-    if workload["kind"] == DAEMON_SET.kind and on_every_node and ready < wanted:
-        return f"is ready on only {ready} of {wanted} nodes"
+    ready, desired = ready_pods(workload)
+    if workload["kind"] == DAEMON_SET.kind and on_every_node and ready < desired:
+        return f"is ready on only {ready} of {desired} nodes"
     return "" if ready else "has no ready pod"
 
 

@@ -100,24 +100,26 @@ def required_rights(spec: Spec, facts: Facts) -> list[Right]:
     """
     namespace = spec.namespace
     missing = {ref.kind for ref, live in facts.live.items() if live is None}
-    rights = [Right("create", manifests.NAMESPACE, "")] if facts.namespace is None else []
+    permissions = [Right("create", manifests.NAMESPACE, "")] if facts.namespace is None else []
     for kind in dict.fromkeys(ref.kind for ref in facts.live):
-        rights.append(Right("patch", kind, namespace))
-        rights += [Right("create", kind, namespace)] if kind in missing else []
-    rights += [Right("watch", kind, namespace) for kind in (manifests.STATEFUL_SET, manifests.POD)]
-    return rights
+        permissions.append(Right("patch", kind, namespace))
+        permissions += [Right("create", kind, namespace)] if kind in missing else []
+    permissions += [
+        Right("watch", kind, namespace) for kind in (manifests.STATEFUL_SET, manifests.POD)
+    ]
+    return permissions
 
 
 def optional_rights(spec: Spec) -> list[Right]:
     """Return the permissions that are only needed for more detailed reports."""
-    here = spec.namespace
+    namespace = spec.namespace
     return [
-        Right("watch", manifests.EVENT, here),
-        Right("watch", manifests.CLAIM, here),
-        Right("get", POD_LOG, here),
+        Right("watch", manifests.EVENT, namespace),
+        Right("watch", manifests.CLAIM, namespace),
+        Right("get", POD_LOG, namespace),
         Right("get", manifests.STORAGE_CLASS, ""),
-        *([Right("list", manifests.POD, here)] if spec.archive.store else []),
-        *([Right("get", manifests.SECRET, here)] if spec.access.password_secret else []),
+        *([Right("list", manifests.POD, namespace)] if spec.archive.store else []),
+        *([Right("get", manifests.SECRET, namespace)] if spec.access.password_secret else []),
     ]
 
 

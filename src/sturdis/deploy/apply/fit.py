@@ -116,13 +116,13 @@ def _wrong_password(spec: Spec, facts: Facts, server: RunningServer) -> Iterator
 def store_password_advice(facts: Facts, secret: str, *, exists: bool) -> str:
     """Return instructions for storing the server's password in a Secret without printing it."""
     kubectl, key = facts.commands.kubectl, metadata.PASSWORD_KEY
-    print_it = 'printf %s "${REDISCLI_AUTH:?}"'
+    print_command = 'printf %s "${REDISCLI_AUTH:?}"'
     if exists:
         patch = kubectl("patch", "secret", secret, "--patch-file", "/dev/stdin")
-        command = f"""echo "data: {{{key}: $({print_it} | base64 | tr -d '\\n')}}" | {patch}"""
+        command = f"""echo "data: {{{key}: $({print_command} | base64 | tr -d '\\n')}}" | {patch}"""
     else:
         create = kubectl("create", "secret", "generic", secret, f"--from-file={key}=/dev/stdin")
-        command = f"{print_it} | {create}"
+        command = f"{print_command} | {create}"
     return (
         "set REDISCLI_AUTH to the password that your clients use, then store it in the Secret:\n"
         f"  {command}"
@@ -203,10 +203,10 @@ def _unwritable_files(spec: Spec, facts: Facts, server: RunningServer) -> Iterat
     container = takeover.server_container(facts.pod["spec"]) or {}
     folder, first = server.files[0].path, unwritable[0]
     if server.user == 0:
-        change = ["chown", "-R", f"{USER}:{USER}", folder]
+        fix_command = ["chown", "-R", f"{USER}:{USER}", folder]
     else:  # only root can change file ownership
-        change = ["chmod", "-R", "a+rwX", *_topmost(unwritable)]
-    inside = ("exec", metadata.pod_name(spec), "-c", container["name"], "--")
+        fix_command = ["chmod", "-R", "a+rwX", *_topmost(unwritable)]
+    exec_args = ("exec", metadata.pod_name(spec), "-c", container["name"], "--")
     yield takeover.refused(
         spec,
         (
@@ -216,7 +216,7 @@ def _unwritable_files(spec: Spec, facts: Facts, server: RunningServer) -> Iterat
         ),
         (
             "fix the permissions, then run this command again:\n"
-            f"  {facts.commands.kubectl(*inside, *change)}"
+            f"  {facts.commands.kubectl(*exec_args, *fix_command)}"
         ),
     )
 

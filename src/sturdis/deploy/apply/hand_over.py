@@ -82,14 +82,14 @@ class Group:
         self._cluster = cluster
         self._spec = spec
 
-    def look(self) -> tuple[Member, ...]:
+    def inspect_members(self) -> tuple[Member, ...]:
         """Return the state of each member, ordered by pod number.
 
         Raises:
             ClusterError: The cluster does not answer.
         """
         names = (metadata.pod_name(self._spec, number) for number in range(metadata.SERVERS))
-        first, *others = map(self._member, names)
+        first, *others = map(self._inspect_member, names)
         # a single server has no replica-announce-ip, so use its Service's address
         if first.is_alone:
             service = self._cluster.get(Ref(SERVICE, first.name, self._spec.namespace))
@@ -103,12 +103,12 @@ class Group:
             ClusterError: `cluster.not_serving`: that did not succeed in time.
         """
         deadline, pause, failure = time.monotonic() + HAND_OVER_SECONDS, threading.Event(), ""
-        while (move := members.next_move(current := self.look())).verb is not Verb.DONE:
+        while (move := members.next_move(current := self.inspect_members())).verb is not Verb.DONE:
             if time.monotonic() > deadline:
-                raise self._not_handed_over(move.why or failure)
+                raise self._handover_timeout_error(move.why or failure)
             try:
                 for pod in move.pods:
-                    self._run(pod, SCRIPTS[move.verb], current[0].address)
+                    self._run_script(pod, SCRIPTS[move.verb], current[0].address)
             except ClusterError as error:  # the next poll shows whether it took effect
                 failure = error.why
             pause.wait(POLL_SECONDS)
@@ -120,17 +120,17 @@ class Group:
             ClusterError: A pod refuses, or cannot be reached any more.
         """
         # Start with the first pod, because its marker allows a standalone server to start.
-        for member in self.look():
+        for member in self.inspect_members():
             if member.is_suspended or (member.sentinel and member.is_marked):
-                self._run(member.name, RESUME)
+                self._run_script(member.name, RESUME)
 
-    def _member(self, name: str) -> Member:
+    def _inspect_member(self, name: str) -> Member:
         try:
-            return members.parse(name, self._run(name, REPORT))
+            return members.parse(name, self._run_script(name, REPORT))
         except ClusterError as error:
             return Member(name, trouble=error.why)
 
-    def _run(self, name: str, script: str, first: str = "") -> str:
+    def _run_script(self, name: str, script: str, first: str = "") -> str:
         pod = Ref(POD, name, self._spec.namespace)
         command = ("sh", "-c", PRELUDE + script, "sh", metadata.master_name(self._spec), first)
         result = streams.run_program(
@@ -146,7 +146,7 @@ class Group:
             )
         return result.out.decode(errors="replace")
 
-    def _not_handed_over(self, why: str) -> ClusterError:
+    def _handover_timeout_error(self, why: str) -> ClusterError:
         commands = self._cluster.commands
         return ClusterError(
             "cluster.not_serving",

@@ -47,6 +47,6 @@ def _storage_keys(spec: Spec, facts: Facts, live: Manifest) -> Iterator[tuple[st
     is_large_enough = size >= STORAGE_FACTOR * fit.advised_maxmemory(spec, facts)
     if size != specs.storage_size(spec) and is_large_enough:
         yield "size", units.canonical_bytes(size)
-    wanted_class = specs.storage_class(spec)
-    if wanted_class and wanted_class != class_of(claim):
+    desired_class = specs.storage_class(spec)
+    if desired_class and desired_class != class_of(claim):
         yield "class", class_of(claim) or "null"

@@ -171,8 +171,8 @@ def _obstacle(members: Sequence[Member]) -> str:
 def _towards_switch(first: Member, master: Member, members: Sequence[Member]) -> Move:
     if not first.follows or first.follows != master.address:
         return Move(Verb.BLOCKED, why=f"{first.name} is not fully synced with {master.name}")
-    named = {member.sentinel.master for member in members if member.sentinel}
-    if master.sentinel is None or named != {master.address}:
+    reported_masters = {member.sentinel.master for member in members if member.sentinel}
+    if master.sentinel is None or reported_masters != {master.address}:
         return Move(Verb.WAIT, why=f"not all sentinels agree that {master.name} is master")
     if not first.is_preferred:
         return Move(Verb.PREFER, (first.name,))

@@ -83,9 +83,9 @@ def refuse(spec: Spec, facts: Facts, *, adopt: bool) -> None:
         ClusterError: A preflight check failed.
         DataError: `data.newer_server` if the new server could not read the data.
     """
-    objection = next(_objections(spec, facts, adopt=adopt), None)
-    if objection is not None:
-        raise objection
+    error = next(_objections(spec, facts, adopt=adopt), None)
+    if error is not None:
+        raise error
 
 
 def _objections(spec: Spec, facts: Facts, *, adopt: bool) -> Iterator[SturdisError]:
@@ -140,31 +140,31 @@ def _managed_in_git(
     spec: Spec, existing: dict[Ref, Manifest], facts: Facts
 ) -> Iterator[ClusterError]:
     command = facts.commands.sturdis("render", "-o", "DIR")
-    render = f"render the manifests, and commit them to that repository:\n  {command}"
+    advice = f"render the manifests, and commit them to that repository:\n  {command}"
     is_unsafe = isinstance(facts.open_transaction, str) and facts.open_transaction
     if topology.is_changed(spec, facts) or takeover.is_handwritten(spec, facts) or is_unsafe:
         prepare = facts.commands.sturdis("apply", "--prepare")
-        render = f"prepare the running servers:\n  {prepare}\nThen {render}"
+        advice = f"prepare the running servers:\n  {prepare}\nThen {advice}"
     for ref, manifest in existing.items():
-        if keeper := owners.git_keeper(manifest, facts.applications):
+        if gitops_tool := owners.git_keeper(manifest, facts.applications):
             yield ClusterError(
                 "cluster.gitops",
                 f"{ref} is managed through GitOps",
-                why=f"any change that is not committed to Git would be reverted by {keeper}",
-                do=render,
+                why=f"any change that is not committed to Git would be reverted by {gitops_tool}",
+                do=advice,
             )
 
 
 def _managed_by_controller(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
     for ref, manifest in existing.items():
         if owner := owners.controller(manifest):
-            release = facts.commands.kubectl("delete", owner.lower(), "--cascade=orphan")
+            detach_command = facts.commands.kubectl("delete", owner.lower(), "--cascade=orphan")
             yield ClusterError(
                 "cluster.foreign",
                 f"{ref} belongs to {owner}",
                 why="its controller would revert the changes",
                 do="detach it from its owner:\n"
-                f"  {release}\n"
+                f"  {detach_command}\n"
                 "Then adopt it:\n"
                 f"  {facts.adopt_command}",
             )
@@ -245,12 +245,12 @@ def _claim_mismatch(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 def wrong_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
     """Yield an error if the PVC's storage class differs from the configured one."""
-    actual, wanted = class_of(claim), specs.storage_class(spec)
-    if wanted and actual != wanted:
+    actual, desired = class_of(claim), specs.storage_class(spec)
+    if desired and actual != desired:
         yield ClusterError(
             "cluster.claim",
             f"PVC {metadata.claim_name(spec)} uses the storage class {actual or 'none'}",
-            why=f"the config file specifies {wanted}, and the class of a PVC cannot be changed",
+            why=f"the config file specifies {desired}, and the class of a PVC cannot be changed",
             do=f"set storage.class: {actual or '…'} in sturdis.yaml, or move the data to a new "
             "deployment",
         )
@@ -268,8 +268,8 @@ def claim_too_large(spec: Spec, has: int) -> ClusterError:
 
 def _claim_too_small(spec: Spec, facts: Facts, requested: int) -> ClusterError:
     live = facts.stateful_set(spec)
-    by_hand = live is not None and not owners.is_ours(live)
-    grow = grow_claim_command(spec, facts) if by_hand else facts.commands.sturdis("grow")
+    is_unmanaged = live is not None and not owners.is_ours(live)
+    grow = grow_claim_command(spec, facts) if is_unmanaged else facts.commands.sturdis("grow")
     return ClusterError(
         "cluster.claim",
         _sizes(spec, requested),
@@ -279,15 +279,15 @@ def _claim_too_small(spec: Spec, facts: Facts, requested: int) -> ClusterError:
 
 
 def _sizes(spec: Spec, requested: int) -> str:
-    wanted = units.canonical_bytes(specs.storage_size(spec))
+    desired = units.canonical_bytes(specs.storage_size(spec))
     name = metadata.claim_name(spec)
-    return f"PVC {name} requests {units.canonical_bytes(requested)}, but storage.size is {wanted}"
+    return f"PVC {name} requests {units.canonical_bytes(requested)}, but storage.size is {desired}"
 
 
 def grow_claim_command(spec: Spec, facts: Facts) -> str:
     """Return a kubectl command that resizes the PVCs when `sturdis grow` cannot be used."""
-    asked = units.canonical_bytes(specs.storage_size(spec))
-    patch = f'{{"spec":{{"resources":{{"requests":{{"storage":"{asked}"}}}}}}}}'
+    size = units.canonical_bytes(specs.storage_size(spec))
+    patch = f'{{"spec":{{"resources":{{"requests":{{"storage":"{size}"}}}}}}}}'
     claims = [metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec)]
     return facts.commands.kubectl("patch", "pvc", *claims, "--type=merge", "-p", patch)
 
@@ -299,19 +299,19 @@ def _incomplete_secret(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     missing = [key for key in OWNERS if key not in (keys or ())]
     if missing:
         create = _passwords_command(spec, facts, secret, missing, exists=keys is not None)
-        do = f"generate random passwords:\n  {create}"
+        advice = f"generate random passwords:\n  {create}"
         has_password = isinstance(facts.running, RunningServer) and facts.running.needs_password
         if has_password and metadata.PASSWORD_KEY in missing:
-            do = fit.store_password_advice(facts, secret, exists=keys is not None)
+            advice = fit.store_password_advice(facts, secret, exists=keys is not None)
         elif facts.pod and metadata.PASSWORD_KEY in missing:
-            do = f"if clients already use a password, store it in the key password. Otherwise, {do}"
-        if saved := _saved_secret_command(spec, facts):
-            do = f"re-create the Secret from the running pod's passwords:\n  {saved}"
+            advice = f"if clients already use a password, store it in the key password. Otherwise, {advice}"
+        if recovery_command := _saved_secret_command(spec, facts):
+            advice = f"re-create the Secret from the running pod's passwords:\n  {recovery_command}"
         yield ClusterError(
             "cluster.secret",
             _secret_problem(secret, keys, missing),
             why="the server cannot start without its passwords, which are never in the config file",
-            do=do,
+            do=advice,
         )
 
 
@@ -385,12 +385,12 @@ def _passwords_command(
     Other keys are left unchanged, since clients may use them.
     """
     kubectl = facts.commands.kubectl
-    each, password = f"for key in {' '.join(keys)}; do", "$(openssl rand -hex 32)"
+    loop_header, password = f"for key in {' '.join(keys)}; do", "$(openssl rand -hex 32)"
     if exists:
         patch = kubectl("patch", "secret", name, "--patch-file", "/dev/stdin")
-        return f"{each} echo \"stringData: {{$key: '{password}'}}\" | {patch}; done"
+        return f"{loop_header} echo \"stringData: {{$key: '{password}'}}\" | {patch}; done"
     create = kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
-    create = f'{each} echo "$key={password}"; done | {create}'
+    create = f'{loop_header} echo "$key={password}"; done | {create}'
     if facts.namespace is None:
         return f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
     return create

@@ -28,10 +28,12 @@ class NewSecret:
     passwords: Mapping[str, str] = field(repr=False)
     """The passwords, by their key in the Secret."""
 
-    def manifest(self, spec: Spec) -> Manifest:
+    def to_manifest(self, spec: Spec) -> Manifest:
         """Return the Secret's manifest."""
         data = {key: b64encode(text.encode()).decode() for key, text in self.passwords.items()}
-        return SECRET.manifest(type="Opaque", metadata=metadata.meta(spec, self.name), data=data)
+        return SECRET.build_manifest(
+            type="Opaque", metadata=metadata.meta(spec, self.name), data=data
+        )
 
 
 def close(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
@@ -48,7 +50,7 @@ def close(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
     if cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace)) or cluster.get(pod):
         return spec, None
     name = metadata.secret_name(spec)
-    closed = replace(spec, access=replace(spec.access, password_secret=name))
+    protected_spec = replace(spec, access=replace(spec.access, password_secret=name))
     if cluster.get(Ref(SECRET, name, spec.namespace)):  # reuse the Secret of an earlier deployment
-        return closed, None
-    return closed, NewSecret(name, {key: secrets.token_hex(BYTES) for key in OWNERS})
+        return protected_spec, None
+    return protected_spec, NewSecret(name, {key: secrets.token_hex(BYTES) for key in OWNERS})

@@ -108,14 +108,14 @@ class Plan:
     """Requirements of the new pod that could not be checked. Also included in the warnings."""
 
     @property
-    def changing(self) -> Sequence[Step]:
+    def mutating_steps(self) -> Sequence[Step]:
         """The steps that change the cluster."""
         return [step for step in self.steps if step.is_change]
 
     @property
-    def only_creates(self) -> bool:
+    def is_create_only(self) -> bool:
         """Whether no existing object is changed."""
-        return all(step.action is Action.CREATE for step in self.changing)
+        return all(step.action is Action.CREATE for step in self.mutating_steps)
 
 
 def intend(
@@ -166,9 +166,9 @@ def _namespace_step(manifest: Manifest, facts: Facts) -> Step:
 
 def _stateful_set_step(manifest: Manifest, live: Manifest, *, adopt: bool) -> Step:
     ref = ref_of(manifest)
-    fixed = immutable_changes(manifest, live)
-    if fixed or not owners.is_ours(live) or live["metadata"].get("deletionTimestamp"):
-        why = f"{', '.join(fixed)} cannot be changed. " if fixed else ""
+    immutable_fields = immutable_changes(manifest, live)
+    if immutable_fields or not owners.is_ours(live) or live["metadata"].get("deletionTimestamp"):
+        why = f"{', '.join(immutable_fields)} cannot be changed. " if immutable_fields else ""
         note = (
             f"{why}The PVC is kept, and the pod keeps running until the new StatefulSet replaces it"
         )
@@ -178,11 +178,11 @@ def _stateful_set_step(manifest: Manifest, live: Manifest, *, adopt: bool) -> St
 
 def immutable_changes(manifest: Manifest, live: Manifest) -> list[str]:
     """Return the fields that differ and cannot be changed."""
-    wanted, actual = FILLED_IN | manifest["spec"], FILLED_IN | live["spec"]
+    desired, actual = FILLED_IN | manifest["spec"], FILLED_IN | live["spec"]
     return [
         field
         for field in IMMUTABLE
-        if any(manifests.drift(_bare(wanted.get(field)), _bare(actual.get(field))))
+        if any(manifests.drift(_bare(desired.get(field)), _bare(actual.get(field))))
     ]
 
 
@@ -206,8 +206,8 @@ def label_step(spec: Spec, facts: Facts) -> Step | None:
         return None
     if live is not None and owners.is_ours(live) and not _is_left_behind(spec, pod):
         return None
-    wanted, labels = metadata.pod_selector(spec), pod["metadata"].get("labels") or {}
-    missing = {key: value for key, value in wanted.items() if labels.get(key) != value}
+    desired, labels = metadata.pod_selector(spec), pod["metadata"].get("labels") or {}
+    missing = {key: value for key, value in desired.items() if labels.get(key) != value}
     if not missing:
         return None
     changes = tuple(
@@ -262,8 +262,8 @@ def untried(
         if difference is None:
             return Step(Action.UNCHANGED, step.ref)
         return Step(Action.KEEP, step.ref, note=f"{difference}; no permission to change it")
-    is_elsewhere = step.ref.kind.namespaced and not has_namespace
-    if is_elsewhere and refusal.code in {"cluster.forbidden", "cluster.refused"}:
+    used_fallback_namespace = step.ref.kind.namespaced and not has_namespace
+    if used_fallback_namespace and refusal.code in {"cluster.forbidden", "cluster.refused"}:
         return replace(
             step, note=f"not validated, because its namespace does not exist yet: {refusal.why}"
         )
@@ -317,14 +317,14 @@ def _blocked(spec: Spec, facts: Facts, steps: Sequence[Step]) -> Iterator[Step]:
     if pod is None or manifests.is_ready(pod) or pod["metadata"].get("deletionTimestamp"):
         return
     live = facts.stateful_set(spec)
-    is_rolled = live is not None and not is_current(live, pod)
-    is_rolled |= any(
+    needs_rollout = live is not None and not is_current(live, pod)
+    needs_rollout |= any(
         step.ref.kind == STATEFUL_SET
         and step.action in {Action.CHANGE, Action.RECREATE}
         and any(change.path.startswith("spec.template") for change in step.changes)
         for step in steps
     )
-    if is_rolled:
+    if needs_rollout:
         ref = Ref(POD, pod["metadata"]["name"], spec.namespace)
         note = "the pod is not ready, and would block the rollout"
         yield Step(Action.REPLACE, ref, uid=_uid(pod), note=note)
@@ -377,7 +377,7 @@ def execute(plan: Plan, writer: Writer, done: Callable[[Step], None]) -> None:
     Raises:
         ClusterError: A step was refused. The next plan continues from there.
     """
-    for step in plan.changing:
+    for step in plan.mutating_steps:
         if step.uid is not None and step.action in DELETING:
             writer.delete(step.ref, step.uid, orphan=step.ref.kind == STATEFUL_SET)
         if step.manifest is not None and step.action in MERGED:

@@ -30,25 +30,29 @@ def proxy_troubles(cluster: Cluster, spec: Spec, workload: Manifest | None) -> t
     for pod in pods:
         if is_ready(pod) or pod["metadata"].get("deletionTimestamp"):
             continue
-        for trouble in troubles(DeploymentState(pod=pod, events=events), cluster.commands):
-            about, do = f"proxy {trouble.about}", _advice(cluster, spec, pod, trouble)
-            by_kind.setdefault(about, replace(trouble, about=about, do=do))
-    refusal = latest(DeploymentState(events=events), workload, "FailedCreate")
-    if refusal and not by_kind:
-        do = "fix the quota, policy or webhook that rejects it"
-        return (Trouble("proxy pod", "Kubernetes rejected a proxy pod", refusal["message"], do),)
+        for problem in troubles(DeploymentState(pod=pod, events=events), cluster.commands):
+            kind, advice = f"proxy {problem.about}", _advice(cluster, spec, pod, problem)
+            by_kind.setdefault(kind, replace(problem, about=kind, do=advice))
+    failure_event = latest(DeploymentState(events=events), workload, "FailedCreate")
+    if failure_event and not by_kind:
+        advice = "fix the quota, policy or webhook that rejects it"
+        return (
+            Trouble(
+                "proxy pod", "Kubernetes rejected a proxy pod", failure_event["message"], advice
+            ),
+        )
     return tuple(by_kind.values())
 
 
-def _advice(cluster: Cluster, spec: Spec, pod: Manifest, trouble: Trouble) -> str:
+def _advice(cluster: Cluster, spec: Spec, pod: Manifest, problem: Trouble) -> str:
     """Return proxy-specific advice, since the default advice refers to server settings."""
-    if trouble.about.startswith("image"):
+    if problem.about.startswith("image"):
         return (
             "check proxy.image in sturdis.yaml, or add the registry's credentials to "
             "pod.pullSecrets"
         )
     describe = cluster.commands.kubectl("describe", "pod", pod["metadata"]["name"])
-    if trouble.about == "node" and spec.proxy.every_node:
+    if problem.about == "node" and spec.proxy.every_node:
         return (
             "allow the proxy on every node, or remove proxy.everyNode from sturdis.yaml, then "
             "apply again. Check the pod's node selectors, including the namespace's:\n"

@@ -83,26 +83,32 @@ def apply(
     """
     request = target or ClusterRequest()
     with connect(request, spec or load_spec(), helm_values=False) as (cluster, resolved):
-        wanted, secret = passwords.close(cluster, resolved)
-        live = Deployment(cluster, wanted, secret, proxy_seconds=seconds, waiting=waiting)
-        planned = _plan(live, adopt=adopt, waits=seconds != 0)
-        if not agree(planned):
-            return Applied(planned, done=False, serves=False, seconds=0.0)
+        desired_spec, secret = passwords.close(cluster, resolved)
+        deployment = Deployment(
+            cluster, desired_spec, secret, proxy_seconds=seconds, waiting=waiting
+        )
+        apply_plan = _plan(deployment, adopt=adopt, waits=seconds != 0)
+        if not agree(apply_plan):
+            return Applied(apply_plan, done=False, serves=False, seconds=0.0)
         start = time.monotonic()
-        plan.execute(planned, live, done)
+        plan.execute(apply_plan, deployment, done)
         if seconds is None:
-            seconds = _rollout_seconds(wanted)
+            seconds = _rollout_seconds(desired_spec)
         if seconds:
-            _wait(live, seconds, waiting)
-            _wait_for_group(live)
+            _wait(deployment, seconds, waiting)
+            _wait_for_group(deployment)
         elapsed = time.monotonic() - start
-        trouble = archiver.wait(cluster, wanted) if seconds and wanted.archive.store else None
-        is_provable = seconds and wanted.archive.store and wanted.archive.prove and not trouble
-        nodes = nodes_of_servers(cluster, wanted) if seconds else {}
+        problem = (
+            archiver.wait(cluster, desired_spec) if seconds and desired_spec.archive.store else None
+        )
+        should_test_restore = (
+            seconds and desired_spec.archive.store and desired_spec.archive.prove and not problem
+        )
+        nodes = nodes_of_servers(cluster, desired_spec) if seconds else {}
         return Applied(
-            planned, done=True, serves=seconds > 0, seconds=elapsed, secret=secret,
-            not_archived=trouble, crowded=placement.quorum_on_one_node(nodes, cluster.commands),
-            first_proof=archiver.start_first_proof(cluster, wanted) if is_provable else "",
+            apply_plan, done=True, serves=seconds > 0, seconds=elapsed, secret=secret,
+            not_archived=problem, crowded=placement.quorum_on_one_node(nodes, cluster.commands),
+            first_proof=archiver.start_first_proof(cluster, desired_spec) if should_test_restore else "",
         )  # fmt: skip
 
 
@@ -122,34 +128,36 @@ def prepare(
         ClusterError: There is no such deployment, or its servers are not fit for the change.
         SpecError: `spec.topology`: something else must be changed first.
     """
-    with connect(target or ClusterRequest(), spec or load_spec()) as (cluster, wanted):
-        live = Deployment(cluster, wanted)
-        facts = live.with_topology(live.look())
-        topology.refuse_to_prepare(wanted, facts)
-        steps = [*rewrite.steps(wanted, facts), *topology.server_steps(wanted, facts)]
-        warnings = [*rewrite.warnings(wanted, facts), *topology.warnings(wanted, facts)]
-        if takeover.is_pending(wanted, facts):
-            _prepare_takeover(wanted, facts, steps, warnings)
-        for objection in fit.objections(wanted, facts):
-            raise objection
-        downtime = topology.downtime_notice(wanted, facts, steps)
-        unchecked = tuple(fit.unchecked(wanted, facts))
-        planned = Plan(cluster.commands, tuple(steps), (*warnings, *unchecked), downtime, unchecked)
-        if not agree(planned):
-            return Applied(planned, done=False, serves=False, seconds=0.0)
+    with connect(target or ClusterRequest(), spec or load_spec()) as (cluster, desired_spec):
+        deployment = Deployment(cluster, desired_spec)
+        facts = deployment.add_topology_facts(deployment.look())
+        topology.refuse_to_prepare(desired_spec, facts)
+        steps = [*rewrite.steps(desired_spec, facts), *topology.server_steps(desired_spec, facts)]
+        warnings = [*rewrite.warnings(desired_spec, facts), *topology.warnings(desired_spec, facts)]
+        if takeover.is_pending(desired_spec, facts):
+            _prepare_takeover(desired_spec, facts, steps, warnings)
+        for error in fit.objections(desired_spec, facts):
+            raise error
+        downtime = topology.downtime_notice(desired_spec, facts, steps)
+        unchecked = tuple(fit.unchecked(desired_spec, facts))
+        apply_plan = Plan(
+            cluster.commands, tuple(steps), (*warnings, *unchecked), downtime, unchecked
+        )
+        if not agree(apply_plan):
+            return Applied(apply_plan, done=False, serves=False, seconds=0.0)
         start = time.monotonic()
-        plan.execute(planned, live, done)
-        return Applied(planned, done=True, serves=False, seconds=time.monotonic() - start)
+        plan.execute(apply_plan, deployment, done)
+        return Applied(apply_plan, done=True, serves=False, seconds=time.monotonic() - start)
 
 
 def _prepare_takeover(spec: Spec, facts: Facts, steps: list[Step], warnings: list[str]) -> None:
     """Check that the new pod would find the existing jobs, then add the labeling step."""
-    for objection in (
+    for error in (
         *takeover.bare_pod(spec, facts),
         *topology.foreign_objections(spec, facts),
         *objections.to_new_pod(spec, facts),
     ):
-        raise objection
+        raise error
     warnings += takeover.warnings(spec, facts)
     label = plan.label_step(spec, facts)
     is_handwritten = takeover.is_handwritten(spec, facts)
@@ -176,21 +184,21 @@ def _rollout_seconds(spec: Spec) -> float:
     return per_pod * len(metadata.pod_numbers(spec))
 
 
-def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
+def _plan(deployment: Deployment, *, adopt: bool, waits: bool) -> Plan:
     """Run the preflight checks and build the plan without changing anything."""
-    spec, commands = live.spec, live.cluster.commands
-    rights.refuse_old(live.version())
-    facts = live.with_topology(live.look())
-    rights.refuse_unallowed(live.missing(apply_facts.required_rights(spec, facts)), commands)
+    spec, commands = deployment.spec, deployment.cluster.commands
+    rights.refuse_old(deployment.version())
+    facts = deployment.add_topology_facts(deployment.look())
+    rights.refuse_unallowed(deployment.missing(apply_facts.required_rights(spec, facts)), commands)
     objections.refuse(spec, facts, adopt=adopt)
-    intended = plan.intend(spec, live.objects, facts, adopt=adopt)
-    steps = plan.complete(spec, facts, [_tried(step, facts, live) for step in intended])
+    initial_steps = plan.intend(spec, deployment.objects, facts, adopt=adopt)
+    steps = plan.complete(spec, facts, [_tried(step, facts, deployment) for step in initial_steps])
     steps = (*rewrite.steps(spec, facts), *topology.arrange(spec, facts, steps))
     if waits:
         steps = topology.spare_last_master(spec, facts, steps)
         steps = topology.try_tools_image(spec, facts, steps)
-    rights.refuse_unallowed(live.missing(plan.rights(steps)), commands)
-    missing = live.missing(apply_facts.optional_rights(spec))
+    rights.refuse_unallowed(deployment.missing(plan.rights(steps)), commands)
+    missing = deployment.missing(apply_facts.optional_rights(spec))
     unchecked = tuple(fit.unchecked(spec, facts))
     warnings = (
         *unchecked,
@@ -199,50 +207,52 @@ def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
         *plan.policy_warnings(spec, facts),
         *takeover.warnings(spec, facts),
         *rewrite.warnings(spec, facts),
-        *live.warnings(),
+        *deployment.take_warnings(),
         *(f"reports may be incomplete without permission to {right}" for right in missing),
     )
     return Plan(commands, steps, warnings, topology.downtime_notice(spec, facts, steps), unchecked)
 
 
-def _tried(step: Step, facts: Facts, live: Deployment) -> Step:
+def _tried(step: Step, facts: Facts, deployment: Deployment) -> Step:
     """Return a step with the changes that a dry run shows."""
     if step.action not in plan.TRIED or step.manifest is None:
         return step
     existing, has_namespace = facts.find(step.ref), facts.namespace is not None
     try:
-        result = live.tried(step, has_namespace=has_namespace)
+        result = deployment.dry_run(step, has_namespace=has_namespace)
     except ClusterError as error:
-        untried = plan.untried(step, existing, error, has_namespace=has_namespace)
-        if untried is None:
+        fallback_step = plan.untried(step, existing, error, has_namespace=has_namespace)
+        if fallback_step is None:
             raise
-        return untried
+        return fallback_step
     return plan.tried(step, existing, result)
 
 
-def _wait_for_group(live: Deployment) -> None:
+def _wait_for_group(deployment: Deployment) -> None:
     """Resume any suspended failover, and wait for the proxy that routes clients to the master."""
-    spec = live.spec
+    spec = deployment.spec
     if metadata.is_replicated(spec):
-        live.resume_failover()  # a pod that was down at the time of the plan may still need it
+        deployment.resume_failover()  # a pod that was down at the time of the plan may still need it
     if metadata.has_proxy(spec):
-        live.wait_available(workload_ref(spec), on_every_node=False)  # a node may be down
+        deployment.wait_available(workload_ref(spec), on_every_node=False)  # a node may be down
 
 
-def _wait(live: Deployment, seconds: float, waiting: Callable[[Progress], None]) -> None:
-    commands = live.cluster.commands
+def _wait(deployment: Deployment, seconds: float, on_progress: Callable[[Progress], None]) -> None:
+    commands = deployment.cluster.commands
 
     def explain(state: DeploymentState) -> tuple[str, tuple[Trouble, ...]]:
         problems = troubles(state, commands)
-        if not problems and live.spec.archive.store:  # a server without data waits for its archive
-            trouble = archiver.look(live.cluster, live.spec).trouble
-            problems = (trouble,) if trouble else ()
+        if (
+            not problems and deployment.spec.archive.store
+        ):  # a server without data waits for its archive
+            problem = archiver.look(deployment.cluster, deployment.spec).trouble
+            problems = (problem,) if problem else ()
         return progress.stage(state), problems
 
-    state = watch.wait(live.scenes(seconds), progress.is_available, explain, waiting)
+    state = watch.wait(deployment.scenes(seconds), progress.is_available, explain, on_progress)
     if isinstance(state, Progress):
-        raise state.overdue(
+        raise state.timeout_error(
             "cluster.not_serving",
-            f"statefulset/{live.spec.name} was applied, but is not ready after {seconds:g}s",
+            f"statefulset/{deployment.spec.name} was applied, but is not ready after {seconds:g}s",
             f"check the pods, PVCs and events:\n  {commands.kubectl('get', 'pods,pvc,events')}",
         )

@@ -80,17 +80,17 @@ def bare_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     live = facts.stateful_set(spec)
     if facts.pod is None or live is not None or owners.controller(facts.pod):
         return
-    wanted, pod = metadata.claim_name(spec), metadata.pod_name(spec)
+    desired_claim, pod = metadata.claim_name(spec), metadata.pod_name(spec)
     claims = claims_of(facts.pod["spec"])
     # A StatefulSet with a claim template adopts only a pod whose volume has the template's name.
     volume = data_volume(facts.pod["spec"]) if spec.storage.existing_claim else VOLUME
-    if claims.get(volume) != wanted:
+    if claims.get(volume) != desired_claim:
         delete = facts.commands.kubectl("delete", "pod", pod)
-        held = f"in PVC {', '.join(claims.values())}" if claims else "not in a PVC"
+        data_location = f"in PVC {', '.join(claims.values())}" if claims else "not in a PVC"
         yield ClusterError(
             "cluster.claim",
             f"cannot adopt the existing pod/{pod} with its data",
-            why=f"its data is {held}, but the StatefulSet needs PVC {wanted} as the volume "
+            why=f"its data is {data_location}, but the StatefulSet needs PVC {desired_claim} as the volume "
             f"{VOLUME}. A pod's volumes cannot be changed",
             do="use another name in sturdis.yaml. Or back up the pod's data, then delete the "
             "pod and apply again:\n"
@@ -103,14 +103,14 @@ def foreign_services(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     for ref, live in facts.live.items():
         if ref.kind != SERVICE or live is None or owners.is_ours(live):
             continue
-        others = facts.service_pods.get(ref, ())
+        other_pods = facts.service_pods.get(ref, ())
         if not live["spec"].get("selector"):
             why = "it has no selector, so its endpoints are managed manually"
-        elif isinstance(others, Unseen):
-            why = f"cannot list the pods that it selects: {others.reason}"
-        elif others:
+        elif isinstance(other_pods, Unseen):
+            why = f"cannot list the pods that it selects: {other_pods.reason}"
+        elif other_pods:
             why = (
-                f"it selects {', '.join(others)}, but the new Service would only select "
+                f"it selects {', '.join(other_pods)}, but the new Service would only select "
                 f"{metadata.pod_name(spec)}"
             )
         else:
@@ -136,7 +136,9 @@ def is_unselected_by_our_labels(spec: Spec, facts: Facts) -> bool:
     """Return whether the client Service's selector conflicts with the labels Sturdis sets."""
     service = facts.live.get(Ref(SERVICE, spec.name, spec.namespace))
     selector = (service["spec"].get("selector") or {}) if service else {}
-    return any(selector.get(key, ours) != ours for key, ours in metadata.selector(spec).items())
+    return any(
+        selector.get(key, expected) != expected for key, expected in metadata.selector(spec).items()
+    )
 
 
 def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
@@ -163,8 +165,8 @@ def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
             f"if clients use it, switch them to the Service {spec.name} first"
         )
     containers = live["spec"]["template"]["spec"]["containers"]
-    words = [word for container in containers for word in _command_line(container)]
-    has_password = any("requirepass" in word for word in words)
+    args = [arg for container in containers for arg in _command_line(container)]
+    has_password = any("requirepass" in arg for arg in args)
     if isinstance(facts.running, RunningServer) and facts.running.needs_password is not None:
         has_password = facts.running.needs_password
     if spec.access.password_secret is None and has_password:
@@ -185,15 +187,15 @@ def _command_line(container: Mapping[str, Any]) -> list[str]:
 
 
 def _why_not_found(container: Mapping[str, Any], mount: Mapping[str, Any]) -> str:
-    words = _command_line(container)
+    args = _command_line(container)
     if mount.get("subPath"):
         return (
             f"its data is in the subdirectory {mount['subPath']}, but Sturdis expects it in the "
             "root of the volume"
         )
-    for option, value in itertools.pairwise((*words, "")):
-        is_top = option == "--dir" and value.rstrip("/") == mount["mountPath"].rstrip("/")
-        if option in ELSEWHERE and not is_top:
+    for option, value in itertools.pairwise((*args, "")):
+        is_volume_root = option == "--dir" and value.rstrip("/") == mount["mountPath"].rstrip("/")
+        if option in ELSEWHERE and not is_volume_root:
             return f"it runs with {option} {value}, so the new server would not find its files"
     return ""
 
@@ -209,11 +211,11 @@ def data_volume(pod_spec: Mapping[str, Any]) -> str:
         for mount in container.get("volumeMounts") or ()
         if mount["name"] in claims or mount["name"] not in declared
     ]
-    at_usual_path = [
+    path_matches = [
         mount for mount in persistent if mount["mountPath"].rstrip("/") == metadata.DATA_FOLDER
     ]
-    with_our_name = [mount for mount in persistent if mount["name"] == VOLUME]
-    candidates = (*at_usual_path, *with_our_name, *persistent)
+    name_matches = [mount for mount in persistent if mount["name"] == VOLUME]
+    candidates = (*path_matches, *name_matches, *persistent)
     return str(candidates[0]["name"]) if candidates else VOLUME
 
 
@@ -233,17 +235,17 @@ def data_template(stateful_set: Manifest) -> Manifest | None:
 
 
 def _other_claim(spec: Spec, facts: Facts, claim: str) -> ClusterError:
-    wanted = metadata.claim_name(spec)
+    desired_claim = metadata.claim_name(spec)
     if not claim:
         why = (
             "its data is not in a PVC, and is lost when the pod is replaced. The new server uses "
-            f"PVC {wanted}"
+            f"PVC {desired_claim}"
         )
         return refused(spec, why, _migration(spec, facts))
     return refused(
         spec,
         (
-            f"its data is in PVC {claim}, but the new server uses {wanted}, and a PVC cannot be "
+            f"its data is in PVC {claim}, but the new server uses {desired_claim}, and a PVC cannot be "
             "renamed"
         ),
         (
@@ -285,8 +287,8 @@ def server_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     if old is not None:
         move = _judge_move(spec, facts, old)
         if move.why:
-            doubt = ". The pod will not start if it cannot read the data"
-            yield move.why + (doubt if move.verdict is MoveVerdict.UNKNOWN else "")
+            caveat = ". The pod will not start if it cannot read the data"
+            yield move.why + (caveat if move.verdict is MoveVerdict.UNKNOWN else "")
         return
     live = facts.stateful_set(spec)
     image = None if live is None else _image(live["spec"]["template"]["spec"])
@@ -304,8 +306,8 @@ def serving_image(pod: Manifest | None) -> str | None:
     container = server_container(pod["spec"])
     statuses = (pod.get("status") or {}).get("containerStatuses") or ()
     name = None if container is None else container["name"]
-    serves = any(status["name"] == name and status.get("started") for status in statuses)
-    return str(container["image"]) if container is not None and serves else None
+    is_started = any(status["name"] == name and status.get("started") for status in statuses)
+    return str(container["image"]) if container is not None and is_started else None
 
 
 def server_container(pod_spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
@@ -456,12 +458,12 @@ def _is_foreign(stateful_set: Manifest | None, pod_spec: Mapping[str, Any]) -> b
 def _wrong_persistence(
     spec: Spec, facts: Facts, container: Mapping[str, Any], persistence: Persistence, folder: str
 ) -> Iterator[ClusterError]:
-    ours = {"dir": folder, **OURS}
+    expected = {"dir": folder, **OURS}
     for name, value in persistence.settings.items():
-        if value.rstrip("/") != ours[name]:
+        if value.rstrip("/") != expected[name]:
             yield refused(
                 spec,
-                f"it runs with {name} {value}, but Sturdis expects {ours[name]}",
+                f"it runs with {name} {value}, but Sturdis expects {expected[name]}",
                 (
                     "move the data files to the root of the volume, and give them Redis' default "
                     "names"
@@ -469,23 +471,25 @@ def _wrong_persistence(
             )
     cli = functools.partial(_redis_cli, spec, facts, container)
     wait = f"wait until this reports aof_rewrite_in_progress:0:\n  {cli('info', 'persistence')}"
-    again = f"try again:\n  {facts.adopt_command}"
-    then = f"Then {wait}\nThen {again}"
+    retry_advice = f"try again:\n  {facts.adopt_command}"
+    next_steps = f"Then {wait}\nThen {retry_advice}"
     if not persistence.is_on:
         yield refused(
             spec,
             "its append-only file is turned off (appendonly no), and the new server needs one",
             "if the volume contains an appendonlydir or appendonly.aof, back that up first, "
             "because the server will overwrite it. Turn on the append-only file:\n"
-            f"  {cli('config', 'set', 'appendonly', 'yes')}\n{then}",
+            f"  {cli('config', 'set', 'appendonly', 'yes')}\n{next_steps}",
         )
     elif persistence.is_rewriting:
-        yield refused(spec, "it is still rewriting its append-only file", f"{wait}\nThen {again}")
+        yield refused(
+            spec, "it is still rewriting its append-only file", f"{wait}\nThen {retry_advice}"
+        )
     elif persistence.has_failed:
         yield refused(
             spec,
             "the last rewrite of its append-only file failed (aof_last_bgrewrite_status)",
-            f"free up space on the volume, and start a rewrite:\n  {cli('bgrewriteaof')}\n{then}",
+            f"free up space on the volume, and start a rewrite:\n  {cli('bgrewriteaof')}\n{next_steps}",
         )
     elif persistence.databases > servers.DATABASES:
         yield refused(
@@ -497,7 +501,7 @@ def _wrong_persistence(
             ),
             f"move all data out of databases {servers.DATABASES} and higher, and start a rewrite:\n"
             f"  {cli('bgrewriteaof')}\nThen {wait}\n"
-            f"Then restart the server with databases {servers.DATABASES}, and {again}",
+            f"Then restart the server with databases {servers.DATABASES}, and {retry_advice}",
         )
 
 
@@ -528,13 +532,13 @@ def _single_file(spec: Spec, facts: Facts, container: Mapping[str, Any]) -> Clus
 
 
 def _is_on_by_arguments(container: Mapping[str, Any]) -> bool:
-    words = [part for word in _command_line(container) for part in word.split()]
-    pairs = itertools.pairwise(words)
+    args = [part for arg in _command_line(container) for part in arg.split()]
+    pairs = itertools.pairwise(args)
     values = [value for option, value in pairs if option == "--appendonly"]
     return values[-1:] == ["yes"]
 
 
-def _redis_cli(spec: Spec, facts: Facts, container: Mapping[str, Any], *words: str) -> str:
+def _redis_cli(spec: Spec, facts: Facts, container: Mapping[str, Any], *args: str) -> str:
     """Return the command that runs redis-cli in the server's container."""
-    inside = ("exec", metadata.pod_name(spec), "-c", container["name"], "--", "redis-cli")
-    return facts.commands.kubectl(*inside, *words)
+    exec_args = ("exec", metadata.pod_name(spec), "-c", container["name"], "--", "redis-cli")
+    return facts.commands.kubectl(*exec_args, *args)

@@ -119,8 +119,8 @@ def refuse_to_prepare(spec: Spec, facts: Facts) -> None:
             why="--prepare only works on a running deployment",
             do="select the deployment's cluster with --context, and its environment with --env",
         )
-    if objection := next(objections(spec, facts), None):
-        raise objection
+    if error := next(objections(spec, facts), None):
+        raise error
 
 
 def _scale_in_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
@@ -156,7 +156,9 @@ def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[
         )
     if facts.has_archiver:
         archiver = f"deployment/{pod_scripts.archive_name(spec)}"
-        then = "the next apply creates one that follows a replica" if spec.archive.store else ""
+        consequence = (
+            "the next apply creates one that follows a replica" if spec.archive.store else ""
+        )
         yield _refusal(
             spec,
             (
@@ -165,7 +167,7 @@ def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[
             ),
             (
                 "delete that Deployment. The existing backup is kept, and "
-                f"{then or 'no new backups are made'}:\n"
+                f"{consequence or 'no new backups are made'}:\n"
                 f"  {commands.kubectl('delete', archiver)}"
             ),
         )
@@ -204,9 +206,9 @@ def _refuses_its_volume(pod: Manifest | None) -> bool:
     )
 
 
-def _refusal(spec: Spec, why: str, do: str) -> SpecError:
+def _refusal(spec: Spec, why: str, advice: str) -> SpecError:
     what = f"cannot change statefulset/{spec.name} to topology: {spec.topology}"
-    return SpecError("spec.topology", what, why=why, do=do)
+    return SpecError("spec.topology", what, why=why, do=advice)
 
 
 def server_steps(spec: Spec, facts: Facts) -> Iterator[Step]:
@@ -254,8 +256,8 @@ def try_tools_image(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[St
     if is_new and spec.archive.store and facts.claim is None:  # only an empty server waits for it
         archiver = Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace)
         _move(ordered, archiver, stateful_set)
-        pulled = Step(Action.AWAIT, archiver, note="until its image is pulled")
-        ordered.insert([step.ref for step in ordered].index(stateful_set), pulled)
+        wait_step = Step(Action.AWAIT, archiver, note="until its image is pulled")
+        ordered.insert([step.ref for step in ordered].index(stateful_set), wait_step)
     return tuple(ordered)
 
 
@@ -272,14 +274,16 @@ def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[
         return tuple(steps)
     ordered: list[Step] = []
     for step in steps:
-        is_rolled = step.ref.kind == STATEFUL_SET and _changes(step, "spec.template")
-        if is_rolled and step.action is Action.CHANGE and not is_changed(spec, facts):
-            wanted = step.manifest or {}
-            held = wanted | {"spec": wanted["spec"] | {"updateStrategy": {"type": "OnDelete"}}}
+        triggers_rollout = step.ref.kind == STATEFUL_SET and _changes(step, "spec.template")
+        if triggers_rollout and step.action is Action.CHANGE and not is_changed(spec, facts):
+            desired = step.manifest or {}
+            paused_manifest = desired | {
+                "spec": desired["spec"] | {"updateStrategy": {"type": "OnDelete"}}
+            }
             first = Ref(POD, metadata.pod_name(spec), spec.namespace)
             note = "replaced first, so that the master changes only once"
             ordered += [
-                replace(step, manifest=held, note="the rollout is paused"),
+                replace(step, manifest=paused_manifest, note="the rollout is paused"),
                 Step(Action.REPLACE, first, uid=pod["metadata"]["uid"], note=note),
                 Step(Action.AWAIT, step.ref, note=f"until {first.name} is ready"),
                 replace(step, changes=(), note="the rollout continues"),
@@ -289,9 +293,9 @@ def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[
     return tuple(ordered)
 
 
-def _move(steps: list[Step], ref: Ref, beside: Ref, *, after: bool = False) -> None:
+def _move(steps: list[Step], ref: Ref, anchor: Ref, *, after: bool = False) -> None:
     moved = steps.pop([step.ref for step in steps].index(ref))
-    steps.insert([step.ref for step in steps].index(beside) + after, moved)
+    steps.insert([step.ref for step in steps].index(anchor) + after, moved)
 
 
 def _changes(step: Step, *paths: str) -> bool:
@@ -318,8 +322,8 @@ def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     live = facts.stateful_set(spec)
     if live is not None and workload.has_start_script(live) and metadata.is_plain(spec):
         yield plain.SCRIPT_REMOVED
-    if crowded := placement.quorum_on_one_node(facts.nodes, facts.commands):
-        yield "\n".join(crowded)
+    if placement_warning := placement.quorum_on_one_node(facts.nodes, facts.commands):
+        yield "\n".join(placement_warning)
     if scales_in(spec, facts):
         yield hand_over.sentinel_clients_warning(spec)
     elif scales_out(spec, facts) and not metadata.has_proxy(spec):
@@ -333,8 +337,8 @@ def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:
     notices = []
     if any(step.action is Action.HAND_OVER for step in steps) and facts.members[0].role != "master":
         notices.append(downtime.switch_notice(spec))
-    rolled = {step.ref for step in steps if _changes(step, "spec.template")}
-    is_replaced = Ref(STATEFUL_SET, spec.name, spec.namespace) in rolled or any(
+    updated_refs = {step.ref for step in steps if _changes(step, "spec.template")}
+    is_replaced = Ref(STATEFUL_SET, spec.name, spec.namespace) in updated_refs or any(
         step.action is Action.REPLACE or (step.action is Action.CREATE and _adopts_pod(step, facts))
         for step in steps
     )
@@ -343,15 +347,15 @@ def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:
     elif is_replaced:
         hands_over = facts.pod is not None and hand_over.hands_over(facts.pod)
         notices.append(downtime.restart_notice(spec, hands_over=hands_over))
-    elif workload_ref(spec) in rolled or _replaces_proxy(spec, steps):
+    elif workload_ref(spec) in updated_refs or _replaces_proxy(spec, steps):
         notices.append(downtime.PROXY_NOTICE)
     return ". Then ".join(notices)
 
 
 def _replaces_proxy(spec: Spec, steps: Sequence[Step]) -> bool:
     """Return whether the proxy switches between a Deployment and a DaemonSet."""
-    of_proxy = [step for step in steps if step.ref.name == metadata.proxy_name(spec)]
-    removed = {step.ref.kind for step in of_proxy if step.action is Action.REMOVE}
+    proxy_steps = [step for step in steps if step.ref.name == metadata.proxy_name(spec)]
+    removed = {step.ref.kind for step in proxy_steps if step.action is Action.REMOVE}
     return metadata.has_proxy(spec) and bool(removed & {manifests.DEPLOYMENT, manifests.DAEMON_SET})
 
 

@@ -49,11 +49,11 @@ def find_login(
         return _in_cluster(target, spec or load_spec())
     resolved = locate(target, reads_only=True)
     if resolved.running is not None and not resolved.address.lone_user:
-        at = resolved.running.at
+        endpoint = resolved.running.at
         return _login(
             resolved.address,
-            needs_password=at.password_required,
-            sentinels=at.sentinels,
+            needs_password=endpoint.password_required,
+            sentinels=endpoint.sentinels,
             longest_script=longest_script(resolved.running.spec),
         )
     try:
@@ -65,9 +65,11 @@ def find_login(
     server = enter(resolved, identity)
     if server.kind == "cluster":
         other_masters = (
-            at for at in server.masters if not server.address.reaches(at.host, at.port)
+            endpoint
+            for endpoint in server.masters
+            if not server.address.points_to(endpoint.host, endpoint.port)
         )
-        nodes = tuple(at.without_login() for at in (server.address, *other_masters))
+        nodes = tuple(endpoint.without_login() for endpoint in (server.address, *other_masters))
         return _login(server.address, cluster=nodes[:STARTUP_NODES])
     notes: tuple[str, ...] = ()
     if server.kind == "replica":
@@ -109,7 +111,7 @@ def _unseen(address: Address, error: SturdisError) -> Login:
 def _settle_user(address: Address) -> tuple[Address, tuple[str, ...]]:
     """Decide whether the text before the @ is a username, adding a note if ambiguous."""
     if not address.lone_user or address.password or APPLICATION_PASSWORD_VARIABLE in environ:
-        return address.with_lone_word_as_user(), ()
+        return address.with_userinfo_as_username(), ()
     note = (
         "the text before the @ in the URL may be a password, so it is not printed. If it is the "
         f"username, set it in {USERNAME_VARIABLE}"
@@ -144,10 +146,10 @@ def _at_sentinel(resolved: ResolvedTarget, identity: Identity) -> Login:
 
 def _by_sentinels(spec: Spec, secret: str) -> Login:
     hosts = objects.pod_hosts(spec)
-    places = tuple(Address(host, SENTINEL_PORT) for host in hosts)
-    sentinels = Sentinels(metadata.master_name(spec), places)
+    sentinel_addresses = tuple(Address(host, SENTINEL_PORT) for host in hosts)
+    sentinels = Sentinels(metadata.master_name(spec), sentinel_addresses)
     return Login(
-        places[0],
+        sentinel_addresses[0],
         needs_password=True,
         secret=secret,
         secret_key=metadata.PASSWORD_KEY,
@@ -159,22 +161,22 @@ def _by_sentinels(spec: Spec, secret: str) -> Login:
 def _in_cluster(target: ClusterRequest, spec: Spec) -> Login:
     from sturdis.access.kubernetes import api, pod  # slow to import
 
-    with api.connect(target, spec) as (cluster, running):
-        secret = running.access.password_secret
-        if secret is None and not running.access.open:
+    with api.connect(target, spec) as (cluster, deployed):
+        secret = deployed.access.password_secret
+        if secret is None and not deployed.access.open:
             # Read the Secret from the live StatefulSet, whoever applied it (Argo CD, for example).
             # If there is none yet, `apply` will create a Secret.
-            live = cluster.get(Ref(STATEFUL_SET, running.name, running.namespace))
+            live = cluster.get(Ref(STATEFUL_SET, deployed.name, deployed.namespace))
             if live is None:
-                pod.find_pod(cluster, objects.place(running))
+                pod.find_pod(cluster, objects.place(deployed))
             else:
                 secret = api.secret_of(live)
-        host, uses_tls = objects.client_host(running), running.access.tls_secret is not None
-        notes = tuple(filter(None, [network.lost_node_notice(running)]))
-        if metadata.is_replicated(running):
-            secret = secret or metadata.secret_name(running)
+        host, uses_tls = objects.client_host(deployed), deployed.access.tls_secret is not None
+        notes = tuple(filter(None, [network.lost_node_notice(deployed)]))
+        if metadata.is_replicated(deployed):
+            secret = secret or metadata.secret_name(deployed)
             if not uses_tls:  # sentinels only announce the plaintext port, the proxy has both
-                return structs.replace(_by_sentinels(running, secret), notes=notes)
+                return structs.replace(_by_sentinels(deployed, secret), notes=notes)
         address = Address(host, TLS_PORT, tls=NO_FILES) if uses_tls else Address(host, REDIS_PORT)
         return Login(
             address,
@@ -182,5 +184,5 @@ def _in_cluster(target: ClusterRequest, spec: Spec) -> Login:
             secret or "",
             metadata.PASSWORD_KEY,
             notes=notes,
-            longest_script=longest_script(running),
+            longest_script=longest_script(deployed),
         )

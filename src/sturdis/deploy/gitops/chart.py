@@ -211,16 +211,18 @@ def _unused(spec: Spec) -> Iterator[tuple[str, str]]:
             yield key, f"the spec uses the existing claim {claim}; sturdis grow enlarges it"
 
 
-def _values(chosen: str, deployments: Mapping[str, Spec]) -> str:
+def _values(environment: str, deployments: Mapping[str, Spec]) -> str:
     """Return values.yaml. The defaults are comments, since each environment has its own."""
-    unused = dict(_unused(deployments[chosen]))
-    defaults = values.defaults(deployments[chosen])
-    shown = overrides.nested({key: defaults[key] for key in defaults if key not in unused})
-    comments = "".join(f"# {line}\n" for line in yamltext.document(shown).splitlines())
+    unused = dict(_unused(deployments[environment]))
+    defaults = values.defaults(deployments[environment])
+    nested_defaults = overrides.nested(
+        {key: defaults[key] for key in defaults if key not in unused}
+    )
+    comments = "".join(f"# {line}\n" for line in yamltext.document(nested_defaults).splitlines())
     return (
-        yamltext.document({"environment": chosen}, f"One of {', '.join(deployments)}.")
+        yamltext.document({"environment": environment}, f"One of {', '.join(deployments)}.")
         + '\n# For the default StorageClass use class: ""; Helm drops a null in a parent chart.'
-        + f"\n# These values override the spec, which has for {chosen}:\n{comments}"
+        + f"\n# These values override the spec, which has for {environment}:\n{comments}"
     )
 
 

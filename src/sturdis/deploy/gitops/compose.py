@@ -135,12 +135,12 @@ def warnings(spec: Spec) -> Iterator[str]:
             "docs/compose.md)"
         )
     yield from guards.too_old(spec)
-    left_out = {
+    ignored_settings = {
         "monitoring.board": spec.monitoring.board.image,
         "access.networkPolicy": spec.access.network_policy,
         "storage.existingClaim": spec.storage.existing_claim,
     }
-    for key in filter(left_out.get, left_out):
+    for key in filter(ignored_settings.get, ignored_settings):
         yield f"{key} only applies to Kubernetes, and is ignored"
 
 
@@ -232,8 +232,8 @@ def _files(spec: Spec, config: Manifest) -> dict[str, str]:
             pod_scripts.restore_script(spec, place), archive_log=f"docker compose logs {archiver}"
         )
     for name in files.keys() & {workload.START, workload.RESTORE}:
-        for in_a_cluster, advice in ADVICE.items():
-            files[name] = files[name].replace(in_a_cluster, advice)
+        for kubernetes_advice, advice in ADVICE.items():
+            files[name] = files[name].replace(kubernetes_advice, advice)
     return files
 
 
@@ -326,20 +326,20 @@ def _server(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Servic
     if spec.archive.store:  # in one container, since a restart of Docker ignores depends_on
         restore = workload.restore_container(spec)["command"]
         command = ["sh", "-c", f"{' '.join(restore)} && exec {' '.join(command)}"]
-    ready, started = container["readinessProbe"], container["startupProbe"]
+    readiness_probe, startup_probe = container["readinessProbe"], container["startupProbe"]
     address = f"${{REDIS_PUBLISH_ADDRESS:-{LOOPBACK}}}" if spec.access.password_secret else LOOPBACK
     service = _service(spec, container, "server") | {
         "container_name": _unique_name(spec),
-        "entrypoint": [_escaped(word) for word in command],
+        "entrypoint": [_escaped(arg) for arg in command],
         "ports": [f"{address}:${{REDIS_PUBLISH_PORT:-{REDIS_PORT}}}:{REDIS_PORT}"],
         "volumes": [f"{_volume(spec)}:{metadata.DATA_FOLDER}", *_server_memory(spec).values()],
         "stop_grace_period": f"{round(liveness.STOP_SECONDS)}s",
         "healthcheck": {
-            "test": ["CMD", *ready["exec"]["command"]],
-            "interval": f"{ready['periodSeconds']}s",
-            "timeout": f"{ready['timeoutSeconds']}s",
-            "retries": ready["failureThreshold"],
-            "start_period": f"{started['failureThreshold'] * started['periodSeconds']}s",
+            "test": ["CMD", *readiness_probe["exec"]["command"]],
+            "interval": f"{readiness_probe['periodSeconds']}s",
+            "timeout": f"{readiness_probe['timeoutSeconds']}s",
+            "retries": readiness_probe["failureThreshold"],
+            "start_period": f"{startup_probe['failureThreshold'] * startup_probe['periodSeconds']}s",
         },
     }
     return _with_files(spec, service, files)
@@ -454,10 +454,10 @@ def _proof(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service
     minute, hour = map(int, archive.PROOF_TIME.split()[:2])
     day = round(liveness.DAY_SECONDS)
     wait = f"{day} - ($(date +%s) - {3600 * hour + 60 * minute}) % {day}"
-    prove = " ".join(workload.restore_container(spec)["command"])
+    restore_command = " ".join(workload.restore_container(spec)["command"])
     loop = (
         f"pause={archive.FIRST_PROOF_SECONDS}; while sleep $pause; do "
-        f"timeout {pod_scripts.PROOF_SECONDS} {prove} prove; pause=$(({wait})); done"
+        f"timeout {pod_scripts.PROOF_SECONDS} {restore_command} prove; pause=$(({wait})); done"
     )
     service = _service(spec, container, "proof")
     service |= {

@@ -21,12 +21,12 @@ def stateful_set(name: str, environment: str, found: Mapping[str, str]) -> Manif
     if environment != chart.BASE and f"{overlay}/{tree.KUSTOMIZATION}" not in found:
         return of_chart(name, environment, found).get(STATEFUL_SET.kind)
     try:
-        before: Manifest = _load(found[f"{root}/{tree.BASE}"])
+        manifest: Manifest = _load(found[f"{root}/{tree.BASE}"])
         for operation in _load(found.get(f"{overlay}/{tree.PATCH}", "[]")):
-            _patch(before, operation)
+            _patch(manifest, operation)
     except UNREADABLE:
         return of_chart(name, environment, found).get(STATEFUL_SET.kind)
-    return before
+    return manifest
 
 
 def of_chart(name: str, environment: str, found: Mapping[str, str]) -> dict[str, Manifest]:

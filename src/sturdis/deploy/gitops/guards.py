@@ -53,11 +53,11 @@ def checked(
     old, new = (earlier.selected_environment(name, files) for files in (found, rendered))
     if old and new and old != new:
         pairs.append((old, new))
-        switched = (
+        warning = (
             f"the deployed environment changes from {old} to {new}\n"
             "if that is not intended, select the environment with --env or gitops.environment"
         )
-        plan = replace(plan, warnings=(*plan.warnings, switched))
+        plan = replace(plan, warnings=(*plan.warnings, warning))
     for old, new in pairs:
         spec, label = deployments[new].spec, new if old == new else f"{old} to {new}"
         before = _server(earlier.stateful_set(name, old, found))

@@ -26,22 +26,28 @@ def problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[s
         texts: The existing YAML files of the deployment's folder, and that of its Application.
         commands: Builds the command lines for that deployment.
     """
-    theirs = list(_objects(texts))
-    deployers = [labels for kind, _name, labels in theirs if kind in DEPLOYERS]
-    if not deployers or any(labels.get(MANAGED_BY) == MANAGER for labels in deployers):
+    existing = list(_objects(texts))
+    deployment_labels = [labels for kind, _name, labels in existing if kind in DEPLOYERS]
+    if not deployment_labels or any(
+        labels.get(MANAGED_BY) == MANAGER for labels in deployment_labels
+    ):
         return
-    ours = {str(ref_of(manifest)) for manifest in objects.deployment(spec).values()}
-    names = {f"{kind.lower()}/{name}" for kind, name, _labels in theirs if kind not in NEVER_PRUNED}
+    rendered_refs = {str(ref_of(manifest)) for manifest in objects.deployment(spec).values()}
+    names = {
+        f"{kind.lower()}/{name}" for kind, name, _labels in existing if kind not in NEVER_PRUNED
+    }
     steps = [
         f"check that the new server will find the jobs:\n  {commands.sturdis('apply', '--prepare')}"
     ]
-    if pruned := sorted(names - ours):
-        keep = commands.kubectl("annotate", *pruned, "argocd.argoproj.io/sync-options=Prune=false")
-        steps.append(
-            f"keep the sync from deleting these objects, including any PVC and its data:\n  {keep}"
+    if pruned := sorted(names - rendered_refs):
+        annotate_command = commands.kubectl(
+            "annotate", *pruned, "argocd.argoproj.io/sync-options=Prune=false"
         )
-    hand_in = f", then apply the Application:\n  kubectl apply -f {tree.APPS}/{spec.name}.yaml"
-    steps.append(f"render with --yes, commit and push{hand_in * spec.gitops.application}")
+        steps.append(
+            f"keep the sync from deleting these objects, including any PVC and its data:\n  {annotate_command}"
+        )
+    apply_hint = f", then apply the Application:\n  kubectl apply -f {tree.APPS}/{spec.name}.yaml"
+    steps.append(f"render with --yes, commit and push{apply_hint * spec.gitops.application}")
     steps += hand_over.takeover_steps(spec, commands)
     yield (
         f"{tree.APPS}/{spec.name} contains a deployment that Sturdis did not render. Kubernetes "

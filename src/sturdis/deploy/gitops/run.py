@@ -33,7 +33,7 @@ def rendered_objects(
         SpecError: The spec cannot be read, or has problems.
         UsageError: `usage`: there is no such environment.
     """
-    spec = load_spec_file(spec_file).deployment(environment).spec
+    spec = load_spec_file(spec_file).get_deployment(environment).spec
     return tuple(objects.deployment(spec).values())
 
 
@@ -46,7 +46,7 @@ def operator_resources(
         SpecError: The spec cannot be read, or has problems.
         UsageError: `usage`: there is no such environment, or the operator lacks something.
     """
-    return operators.FORMS[form](load_spec_file(spec_file).deployment(environment).spec)
+    return operators.FORMS[form](load_spec_file(spec_file).get_deployment(environment).spec)
 
 
 def render(
@@ -95,12 +95,20 @@ def _plan(
     existing, origin = _existing(folder, rendered, sums_path), _origin(file, folder)
     plan = tree.plan(str(folder), rendered, sums_path, existing, origin)
     # A chart may be replacing a Kustomize tree in the same directory.
-    narrowed = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
-    changed = topology.warnings(file, existing, commands) if plan.changes else ()
-    too_old = guards.too_old(
+    policy_warnings = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
+    topology_warnings = topology.warnings(file, existing, commands) if plan.changes else ()
+    image_warnings = guards.too_old(
         *(deployment.spec for deployment in (file.base, *file.environments.values()))
     )
-    plan = replace(plan, warnings=(*access_warnings(file.base.spec), *too_old, *narrowed, *changed))
+    plan = replace(
+        plan,
+        warnings=(
+            *access_warnings(file.base.spec),
+            *image_warnings,
+            *policy_warnings,
+            *topology_warnings,
+        ),
+    )
     plan = replace(plan, problems=(*plan.problems, *guards.removed_environments(plan)))
     recorded = tree.origin_of(existing.get(sums_path, ""))
     if plan.changes and origin and recorded not in ("", origin) and (folder / recorded).is_file():
@@ -119,7 +127,7 @@ def _plan(
 def _takeover(folder: Path, file: SpecFile, commands: Commands) -> Iterable[str]:
     """Return the problems of rendering over a deployment that was written by hand."""
     environment = file.base.spec.gitops.environment if file.environments else None
-    spec, root = file.deployment(environment).spec, f"{tree.APPS}/{file.base.spec.name}"
+    spec, root = file.get_deployment(environment).spec, f"{tree.APPS}/{file.base.spec.name}"
     paths = (path.relative_to(folder).as_posix() for path in folder.glob(f"{root}/**/*.y*ml"))
     commands = dataclasses.replace(
         commands, environment=environment, namespace=spec.namespace, spec_namespace=spec.namespace
@@ -188,9 +196,9 @@ def _existing(folder: Path, rendered: tree.Tree, sums_path: str) -> dict[str, st
     return _read(folder, tree.paths(rendered, sums_path, sums))
 
 
-def _carry_out(plan: RenderPlan, folder: Path, agree: Callable[[RenderPlan], None]) -> None:
+def _carry_out(plan: RenderPlan, folder: Path, confirm: Callable[[RenderPlan], None]) -> None:
     if plan.edited or plan.problems:
-        agree(plan)
+        confirm(plan)
     # Write the checksum file last, so that old files do not look edited after an interruption.
     for change in sorted(plan.changes, key=lambda change: change.path == plan.sums_path):
         _write(folder, change)
@@ -256,10 +264,10 @@ def _refused(file: Path, action: str, error: OSError) -> OutputError:
 
 
 def _deploying(file: SpecFile, environment: str) -> SpecFile:
-    file.deployment(environment)  # raises if there is none
+    file.get_deployment(environment)  # raises if there is none
     spec = file.base.spec
-    chosen = replace(spec.gitops, environment=environment)
-    return replace(file, base=replace(file.base, spec=replace(spec, gitops=chosen)))
+    gitops = replace(spec.gitops, environment=environment)
+    return replace(file, base=replace(file.base, spec=replace(spec, gitops=gitops)))
 
 
 def _source(file: SpecFile, folder: Path) -> Source | None:
@@ -269,7 +277,7 @@ def _source(file: SpecFile, folder: Path) -> Source | None:
     from sturdis.deploy.gitops.work_tree import work_tree_around
 
     work_tree = work_tree_around(folder)
-    address = file.base.spec.gitops.repo_url or (work_tree.origin() if work_tree else None)
+    address = file.base.spec.gitops.repo_url or (work_tree.get_origin_url() if work_tree else None)
     if address is None:
         raise SpecError(
             "spec.no_repository",

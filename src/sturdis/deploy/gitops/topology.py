@@ -24,8 +24,8 @@ def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> It
     for name, deployment in (dict(file.environments) or {chart.BASE: file.base}).items():
         before = earlier.stateful_set(file.base.spec.name, name, found)
         spec = objects.closed(deployment.spec)
-        chosen = ("--env", name) if file.environments else ()
-        prepare = commands.sturdis("apply", "--prepare", *chosen)
+        env_args = ("--env", name) if file.environments else ()
+        prepare = commands.sturdis("apply", "--prepare", *env_args)
         with suppress(*earlier.UNREADABLE):  # edited by hand, which the plan already reports
             if before and metadata.is_rendered(before):
                 for warning in _deployment_warnings(spec, before, prepare):
@@ -69,8 +69,8 @@ def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator
     )
     yield hand_over.sentinel_clients_warning(spec)
     if secret is None and not spec.access.open:
-        kept = f"access: {{passwordSecret: {secret_before}}}"
+        setting = f"access: {{passwordSecret: {secret_before}}}"
         yield (
             "the server will no longer require a password\n"
-            f"to keep the password, add {kept} to sturdis.yaml"
+            f"to keep the password, add {setting} to sturdis.yaml"
         )

@@ -65,8 +65,8 @@ def tree(file: SpecFile, source: Source | None) -> Tree:
     compact = metadata.is_plain(file.base.spec)
     own_files = {f"base/{path}": text for path, text in _base(base, compact=compact)}
     for environment, deployment in file.environments.items():
-        wanted = objects.deployment(deployment.spec)
-        for path, text in _overlay(base, wanted):
+        desired = objects.deployment(deployment.spec)
+        for path, text in _overlay(base, desired):
             own_files[f"overlays/{environment}/{path}"] = text
     files = {f"{APPS}/{name}/{path}": text for path, text in own_files.items()}
     if source is not None:
@@ -87,8 +87,10 @@ def sums_text(rendered: Tree) -> str:
 
     Shared files are left out, so that no deployment removes them.
     """
-    own = {path: text for path, text in rendered.items() if not path.startswith(SHARED)}
-    return FORMAT_LINE + "".join(f"{file_digest(text)}  {path}\n" for path, text in own.items())
+    own_files = {path: text for path, text in rendered.items() if not path.startswith(SHARED)}
+    return FORMAT_LINE + "".join(
+        f"{file_digest(text)}  {path}\n" for path, text in own_files.items()
+    )
 
 
 def format_version(sums: str) -> int:
@@ -127,8 +129,8 @@ def deployed_path(file: SpecFile) -> str:
     """Return the overlay or base directory that the Argo CD Application deploys."""
     spec = file.base.spec
     environment = spec.gitops.environment
-    known = environment in file.environments
-    return f"{APPS}/{spec.name}/" + (f"overlays/{environment}" if known else "base")
+    has_overlay = environment in file.environments
+    return f"{APPS}/{spec.name}/" + (f"overlays/{environment}" if has_overlay else "base")
 
 
 def _base(base: Mapping[str, Manifest], *, compact: bool) -> Iterator[tuple[str, str]]:
@@ -138,11 +140,11 @@ def _base(base: Mapping[str, Manifest], *, compact: bool) -> Iterator[tuple[str,
 
 
 def _overlay(
-    base: Mapping[str, Manifest], wanted: Mapping[str, Manifest]
+    base: Mapping[str, Manifest], desired: Mapping[str, Manifest]
 ) -> Iterator[tuple[str, str]]:
     """Yield the files of an overlay: new objects, patches, and its kustomization."""
     resources, patches = ["../../base"], []
-    for path, manifest in wanted.items():
+    for path, manifest in desired.items():
         if path not in base:
             resources.append(path)
             yield path, _write(manifest)
@@ -151,7 +153,7 @@ def _overlay(
             patches.append({"path": patch_path, "target": _target(manifest)})
             yield patch_path, _write(operations)
     for path, manifest in base.items():
-        if path not in wanted:
+        if path not in desired:
             patches.append({"patch": yamltext.document(_deletion(manifest))})
     yield KUSTOMIZATION, _kustomization(resources=resources, patches=patches)
 
@@ -194,8 +196,8 @@ def server_moves(
         found: The existing files: path to text.
         rendered: The new files.
     """
-    sets = [path for path in rendered if path.endswith((BASE, PATCH))]
-    if all(found.get(path) == rendered[path] for path in sets):
+    stateful_set_paths = [path for path in rendered if path.endswith((BASE, PATCH))]
+    if all(found.get(path) == rendered[path] for path in stateful_set_paths):
         return  # avoid parsing YAML in the common case
     before = images(root, found)
     if not before:
@@ -254,8 +256,10 @@ def policy_paths(file: SpecFile) -> list[str]:
     """Return the paths of the files that `narrowed_policies` needs."""
     root = f"{APPS}/{file.base.spec.name}"
     overlays = (f"{root}/overlays/{name}" for name in file.environments)
-    below = (f"{overlay}/{name}" for overlay in overlays for name in (KUSTOMIZATION, POLICY))
-    return [f"{root}/base/{POLICY}", *below]
+    overlay_paths = (
+        f"{overlay}/{name}" for overlay in overlays for name in (KUSTOMIZATION, POLICY)
+    )
+    return [f"{root}/base/{POLICY}", *overlay_paths]
 
 
 def narrowed_policies(file: SpecFile, found: Mapping[str, str]) -> tuple[str, ...]:
@@ -328,11 +332,11 @@ def plan(
     before = read_sums(found.get(sums_path, ""))
     sums = sums_text(rendered)
     text = f"{sums}# spec: {origin}\n" if origin else sums
-    wanted = {**rendered, sums_path: text}
+    desired = {**rendered, sums_path: text}
     changes = [
-        _change(path, found.get(path), wanted.get(path), before.get(path), sums_path)
-        for path in sorted(wanted.keys() | before.keys())
-        if found.get(path) != wanted.get(path)
+        _change(path, found.get(path), desired.get(path), before.get(path), sums_path)
+        for path in sorted(desired.keys() | before.keys())
+        if found.get(path) != desired.get(path)
     ]
     recorded = ORIGIN.sub("", found.get(sums_path, ""))
     if [change.path for change in changes] == [sums_path] and sums in {
@@ -340,17 +344,17 @@ def plan(
         FORMAT_LINE + recorded,
     }:
         changes = []  # ignore changes that only affect comments
-    problems, notes = _moves(sums_path, found, wanted)
+    problems, notes = _moves(sums_path, found, desired)
     return RenderPlan(folder, tuple(changes), sums_path, text, problems, notes)
 
 
 def _moves(
-    sums_path: str, existing: Mapping[str, str], wanted: Mapping[str, str]
+    sums_path: str, existing: Mapping[str, str], desired: Mapping[str, str]
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the problems and the notes that changed server images cause."""
     problems: list[str] = []
     notes: list[str] = []
-    for name, move in server_moves(sums_path.rpartition("/")[0], existing, wanted):
+    for name, move in server_moves(sums_path.rpartition("/")[0], existing, desired):
         reasons = problems if move.verdict is MoveVerdict.FORBIDDEN else notes
         if move.why:
             reasons.append(f"{name}: {move.why}")

@@ -26,8 +26,8 @@ class WorkTree(Struct, frozen=True):
     folder: str
     """The path relative to the work tree root, or empty for the root itself."""
 
-    def origin(self) -> str | None:
-        """Return the URL of the `origin` remote, with any HTTP credentials removed.
+    def get_origin_url(self) -> str | None:
+        """Return the URL of the `get_origin_url` remote, with any HTTP credentials removed.
 
         Raises:
             SpecError: `spec.work_tree`: a Git command failed.

@@ -95,13 +95,13 @@ def grown_set(live: Manifest, wanted: int) -> Manifest:
     meta = live["metadata"]
     annotations = dict(meta.get("annotations") or {})
     annotations.pop(LAST_APPLIED, None)
-    kept: Manifest = {"name": meta["name"], "namespace": meta["namespace"]}
-    kept |= {"labels": meta["labels"]} if meta.get("labels") else {}
-    kept |= {"annotations": annotations} if annotations else {}
+    new_meta: Manifest = {"name": meta["name"], "namespace": meta["namespace"]}
+    new_meta |= {"labels": meta["labels"]} if meta.get("labels") else {}
+    new_meta |= {"annotations": annotations} if annotations else {}
     spec: Manifest = _without_nulls(copy.deepcopy(live["spec"]))
     if templates := spec.get("volumeClaimTemplates"):
         spec["volumeClaimTemplates"] = [_claim(template, wanted) for template in templates]
-    return {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": kept, "spec": spec}
+    return {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": new_meta, "spec": spec}
 
 
 def restored_set(rendered: Manifest, template: Manifest | None) -> Manifest:
@@ -113,8 +113,8 @@ def restored_set(rendered: Manifest, template: Manifest | None) -> Manifest:
     """
     if template is None:
         return rendered
-    kept = {key: value for key, value in _without_nulls(template).items() if key != PATCH}
-    return rendered | {"spec": rendered["spec"] | {"template": kept}}
+    pod_template = {key: value for key, value in _without_nulls(template).items() if key != PATCH}
+    return rendered | {"spec": rendered["spec"] | {"template": pod_template}}
 
 
 def other_changes(rendered: Manifest, made: Manifest) -> tuple[str, ...]:
@@ -124,15 +124,15 @@ def other_changes(rendered: Manifest, made: Manifest) -> tuple[str, ...]:
         rendered: The StatefulSet of the spec.
         made: The StatefulSet that is applied.
     """
-    wanted, kept = rendered["spec"]["template"], made["spec"]["template"]
-    return tuple(item.path for item in manifests.drift(wanted, kept, ("spec", "template")))
+    desired, current = rendered["spec"]["template"], made["spec"]["template"]
+    return tuple(item.path for item in manifests.drift(desired, current, ("spec", "template")))
 
 
-def _claim(template: Manifest, wanted: int) -> Manifest:
+def _claim(template: Manifest, desired_size: int) -> Manifest:
     """Return a claim template's metadata and spec. The `data` template gets the wanted size."""
     meta, spec = template["metadata"], copy.deepcopy(template["spec"])
     if meta["name"] == VOLUME:
-        spec["resources"]["requests"]["storage"] = units.canonical_bytes(wanted)
+        spec["resources"]["requests"]["storage"] = units.canonical_bytes(desired_size)
     return {"metadata": meta, "spec": spec}
 
 
@@ -173,25 +173,25 @@ class GrowPlan:
     """The Helm release whose next upgrade must set the new size; empty if none, or under GitOps."""
 
     @property
-    def claims(self) -> Sequence[Step]:
+    def resize_steps(self) -> Sequence[Step]:
         """The steps that resize PVCs."""
         return [*([self.claim] if self.claim else []), *self.other_claims]
 
     @property
-    def changing(self) -> Sequence[Step]:
+    def mutating_steps(self) -> Sequence[Step]:
         """The steps that change the cluster."""
-        return [*self.claims, *([self.stateful_set] if self.stateful_set else [])]
+        return [*self.resize_steps, *([self.stateful_set] if self.stateful_set else [])]
 
     @property
     def is_done(self) -> bool:
         """Whether there is nothing left to change or wait for."""
-        return not self.changing and not self.waits
+        return not self.mutating_steps and not self.waits
 
-    def before_the_wait(self) -> Plan:
+    def build_resize_plan(self) -> Plan:
         """Return the steps to run before waiting for the volume to expand."""
-        return Plan(self.commands, self.claims)
+        return Plan(self.commands, self.resize_steps)
 
-    def after_the_wait(self) -> Plan:
+    def build_recreate_plan(self) -> Plan:
         """Return the steps to run once the volume has expanded."""
         return Plan(self.commands, [self.stateful_set] if self.stateful_set else [])
 
@@ -207,26 +207,26 @@ def decide(
         facts: Its state in the cluster.
         former: The template of a pod whose StatefulSet is gone; None: not known.
     """
-    claim, wanted = facts.claim or {}, specs.storage_size(spec)
+    claim, desired_size = facts.claim or {}, specs.storage_size(spec)
     release = _helm_release(spec, facts)
-    keeper = f"Helm, release {release}" if release else git_keeper_of(facts)
-    step = None if keeper else _stateful_set_step(spec, rendered, facts, former)
+    manager = f"Helm, release {release}" if release else git_keeper_of(facts)
+    step = None if manager else _stateful_set_step(spec, rendered, facts, former)
     return GrowPlan(
         commands=facts.commands,
-        size=units.canonical_bytes(wanted),
-        claim=_claim_step(spec, claim) if asked_bytes(claim) < wanted else None,
-        waits=not is_grown(claim, facts.pod, wanted),
+        size=units.canonical_bytes(desired_size),
+        claim=_claim_step(spec, claim) if asked_bytes(claim) < desired_size else None,
+        waits=not is_grown(claim, facts.pod, desired_size),
         stateful_set=step,
-        keeper="" if set_of(spec, facts) is not None and not _is_behind(spec, facts) else keeper,
+        keeper="" if set_of(spec, facts) is not None and not _is_behind(spec, facts) else manager,
         warnings=tuple(_warnings(spec, rendered, facts, former, step)),
         downtime=_downtime(spec, former, step),
         helm_release=release,
     )
 
 
-def _downtime(spec: Spec, former: Manifest | Unseen | None, step: Step | None) -> str:
+def _downtime(spec: Spec, old_template: Manifest | Unseen | None, step: Step | None) -> str:
     """Describe the expected downtime. Pods only restart if the old template is unknown."""
-    if step is None or step.action is not Action.CREATE or isinstance(former, dict):
+    if step is None or step.action is not Action.CREATE or isinstance(old_template, dict):
         return ""
     return f"if the config file differs from the running pod, {restart_notice(spec)}"
 
@@ -243,24 +243,24 @@ def with_members(spec: Spec, growth: GrowPlan, members: Sequence[Facts]) -> Grow
     Raises:
         ClusterError: A claim cannot grow, or is larger than the spec.
     """
-    wanted = specs.storage_size(spec)
+    desired_size = specs.storage_size(spec)
     claims = [(member.claim, member) for member in members if member.claim is not None]
     for claim, member in claims:
-        if objection := next(_claim_objections(spec, member, claim), None):
-            raise objection
-    steps = [_claim_step(spec, claim) for claim, _ in claims if asked_bytes(claim) < wanted]
-    waits = not all(is_grown(claim, member.pod, wanted) for claim, member in claims)
+        if error := next(_claim_objections(spec, member, claim), None):
+            raise error
+    steps = [_claim_step(spec, claim) for claim, _ in claims if asked_bytes(claim) < desired_size]
+    waits = not all(is_grown(claim, member.pod, desired_size) for claim, member in claims)
     return replace(growth, claim=next(iter(steps), None), other_claims=steps[1:], waits=waits)
 
 
 def git_keeper_of(facts: Facts) -> str:
     """Return the GitOps tool that manages the deployment; empty if none is visible."""
-    keepers = (
+    tools = (
         kubernetes_owners.git_keeper(manifest, facts.applications)
         for manifest in facts.live.values()
         if manifest
     )
-    return next(filter(None, keepers), "")
+    return next(filter(None, tools), "")
 
 
 def _helm_release(spec: Spec, facts: Facts) -> str:
@@ -285,7 +285,7 @@ def is_orphaned(spec: Spec, facts: Facts) -> bool:
 def rights(spec: Spec, growth: GrowPlan) -> list[Right]:
     """Return the permissions required to execute the plan."""
     namespace = spec.namespace
-    needed = plan.rights(growth.changing)
+    needed = plan.rights(growth.mutating_steps)
     if growth.stateful_set is not None:
         needed += [Right(verb, STATEFUL_SET, namespace) for verb in ("create", "patch")]
     if not growth.is_done:
@@ -303,27 +303,27 @@ def _claim_step(spec: Spec, claim: Manifest) -> Step:
 
 
 def _stateful_set_step(
-    spec: Spec, rendered: Manifest, facts: Facts, former: Manifest | Unseen | None
+    spec: Spec, rendered: Manifest, facts: Facts, old_template: Manifest | Unseen | None
 ) -> Step | None:
     ref, live = Ref(STATEFUL_SET, spec.name, spec.namespace), set_of(spec, facts)
     if live is None:
         if facts.pod is None:
             return None
-        template = former if isinstance(former, dict) else None
+        template = old_template if isinstance(old_template, dict) else None
         note = "the pod has no StatefulSet, because an earlier run was interrupted"
         return Step(Action.CREATE, ref, restored_set(rendered, template), note=note)
     if not _is_behind(spec, facts) and not live["metadata"].get("deletionTimestamp"):
         return None
-    wanted, current = specs.storage_size(spec), template_size(live)
+    desired_size, current = specs.storage_size(spec), template_size(live)
     changes = (
         Change(
             f"spec.volumeClaimTemplates[data].{REQUEST}",
             units.canonical_bytes(current),
-            units.canonical_bytes(wanted),
+            units.canonical_bytes(desired_size),
         ),
     )
     note = "its volume claim template cannot be changed; the pod keeps running"
-    manifest = grown_set(live, wanted)
+    manifest = grown_set(live, desired_size)
     return Step(Action.RECREATE, ref, manifest, live["metadata"]["uid"], changes, note=note)
 
 
@@ -339,7 +339,7 @@ def _warnings(
     spec: Spec,
     rendered: Manifest,
     facts: Facts,
-    former: Manifest | Unseen | None,
+    old_template: Manifest | Unseen | None,
     step: Step | None,
 ) -> Iterator[str]:
     if isinstance(facts.storage_class, Unseen):
@@ -355,17 +355,17 @@ def _warnings(
                 f"  {facts.commands.sturdis('apply')}"
             )
         return
-    if step.action is Action.CREATE and not isinstance(former, dict):
+    if step.action is Action.CREATE and not isinstance(old_template, dict):
         yield (
             "the running pod's template is unknown, so the pod will be replaced if it differs "
             "from the config file"
         )
         return
-    if others := other_changes(rendered, step.manifest):
-        more = f" and {len(others) - 1} more" if len(others) > 1 else ""
-        rest = f"{others[0]}{more}"
+    if changed_paths := other_changes(rendered, step.manifest):
+        suffix = f" and {len(changed_paths) - 1} more" if len(changed_paths) > 1 else ""
+        summary = f"{changed_paths[0]}{suffix}"
         yield (
-            f"the config file changes more than the volume size: {rest}\n"
+            f"the config file changes more than the volume size: {summary}\n"
             "apply the other changes afterwards:\n"
             f"  {facts.commands.sturdis('apply')}"
         )
@@ -414,11 +414,11 @@ def _troubles(state: DeploymentState, claim: Manifest, commands: Commands) -> It
             "growing", f"the storage driver failed to expand PVC {name}", message, describe
         )
         return
-    on_the_node = latest(state, state.pod, "FileSystemResizeFailed", "VolumeResizeFailed")
-    if on_the_node is not None:
+    node_event = latest(state, state.pod, "FileSystemResizeFailed", "VolumeResizeFailed")
+    if node_event is not None:
         yield Trouble(
             "file system", f"resizing the file system of PVC {name} failed",
-            on_the_node["message"], describe,
+            node_event["message"], describe,
         )  # fmt: skip
     elif ON_A_NODE in claim_conditions(claim):
         pending = claim_conditions(claim)[ON_A_NODE].get("message", "")
@@ -466,9 +466,9 @@ def refuse_growth(spec: Spec, facts: Facts) -> None:
     Raises:
         ClusterError: A preflight check failed.
     """
-    objection = next(_objections(spec, facts), None)
-    if objection is not None:
-        raise objection
+    error = next(_objections(spec, facts), None)
+    if error is not None:
+        raise error
 
 
 def _objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
@@ -571,10 +571,10 @@ def files(file: SpecFile, environment: str | None) -> tuple[str, ...]:
     Raises:
         UsageError: `usage`: there is no such environment.
     """
-    base, own = file.base.spec, file.deployment(environment).spec
-    inherits = specs.storage_size(own) == specs.storage_size(base)
+    base, spec = file.base.spec, file.get_deployment(environment).spec
+    inherits = specs.storage_size(spec) == specs.storage_size(base)
     folder = f"{tree.APPS}/{base.name}"
-    holder = "base/statefulset.yaml"
+    size_file = "base/statefulset.yaml"
     if environment is not None and not inherits:
-        holder = f"overlays/{environment}/statefulset.patch.yaml"
-    return (f"{folder}/{holder}", tree.sums_path(file))
+        size_file = f"overlays/{environment}/statefulset.patch.yaml"
+    return (f"{folder}/{size_file}", tree.sums_path(file))

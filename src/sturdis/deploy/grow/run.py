@@ -60,14 +60,14 @@ class Member:
     spec: Spec
     number: int
 
-    def look(self, facts: Facts) -> Facts:
+    def gather_facts(self, facts: Facts) -> Facts:
         """Return the deployment's facts with this server's pod and claim."""
-        place = objects.place(self.spec, self.number)
-        return replace(facts, pod=self.cluster.get(place.pod), claim=self.cluster.get(place.claim))
+        refs = objects.place(self.spec, self.number)
+        return replace(facts, pod=self.cluster.get(refs.pod), claim=self.cluster.get(refs.claim))
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
         """Yield this server's state at every change, and each second, for `seconds`."""
-        return watch.DeploymentWatch(self.cluster, self.spec, seconds, self.number).scenes()
+        return watch.DeploymentWatch(self.cluster, self.spec, seconds, self.number).watch_states()
 
 
 @dataclass(frozen=True)
@@ -109,14 +109,16 @@ def grow(
     spec = spec or load_spec()
     with connect(target or ClusterRequest(), spec) as (cluster, installed):
         # The values of a Helm release have the old size.
-        wanted = structs.replace(
+        desired_spec = structs.replace(
             installed, storage=structs.replace(installed.storage, size=spec.storage.size)
         )
-        live = deployment.Deployment(cluster, wanted)
-        ordinals = metadata.pod_numbers(wanted) if metadata.is_replicated(wanted) else ()
-        members = [Member(cluster, wanted, number) for number in ordinals]
+        live = deployment.Deployment(cluster, desired_spec)
+        ordinals = (
+            metadata.pod_numbers(desired_spec) if metadata.is_replicated(desired_spec) else ()
+        )
+        members = [Member(cluster, desired_spec, number) for number in ordinals]
         return grow_deployment(
-            wanted, live, agree, done=done, waiting=waiting, seconds=seconds, members=members
+            desired_spec, live, agree, done=done, waiting=waiting, seconds=seconds, members=members
         )
 
 
@@ -133,22 +135,24 @@ def grow_deployment(
     """Expand the volume of `live`, or of each of its `members`. See `grow`."""
     rights.refuse_old(live.version())
     facts = live.look()
-    before = [member.look(facts) for member in members]
-    growth = _prepare(spec, facts, live, before)
-    if not agree(growth):
-        return Grown(growth, done=False, seconds=0.0, ran_on=None)
+    member_facts = [member.gather_facts(facts) for member in members]
+    grow_plan = _prepare(spec, facts, live, member_facts)
+    if not agree(grow_plan):
+        return Grown(grow_plan, done=False, seconds=0.0, ran_on=None)
     start = time.monotonic()
-    execute(growth.before_the_wait(), live, done)
-    watched: Sequence[Deployment | Member] = members or [live]
-    for server, state in zip(watched, before or [facts], strict=True):
-        if growth.waits and state.claim is not None:
-            _wait(spec, server, growth, waiting, seconds)
-    execute(growth.after_the_wait(), live, done)
-    old_pods = [state.pod for state in before or [facts]]
-    pods = [_kept_pod(server, growth) for server in watched] if growth.stateful_set else old_pods
-    kept = [_uid(old) == _uid(new) for old, new in zip(old_pods, pods, strict=True) if old]
-    ran_on = all(kept) if kept else None
-    return Grown(growth, done=True, seconds=time.monotonic() - start, ran_on=ran_on)
+    execute(grow_plan.build_resize_plan(), live, done)
+    servers: Sequence[Deployment | Member] = members or [live]
+    for server, state in zip(servers, member_facts or [facts], strict=True):
+        if grow_plan.waits and state.claim is not None:
+            _wait(spec, server, grow_plan, waiting, seconds)
+    execute(grow_plan.build_recreate_plan(), live, done)
+    old_pods = [state.pod for state in member_facts or [facts]]
+    pods = (
+        [_kept_pod(server, grow_plan) for server in servers] if grow_plan.stateful_set else old_pods
+    )
+    same_pods = [_uid(old) == _uid(new) for old, new in zip(old_pods, pods, strict=True) if old]
+    kept_running = all(same_pods) if same_pods else None
+    return Grown(grow_plan, done=True, seconds=time.monotonic() - start, ran_on=kept_running)
 
 
 def _prepare(spec: Spec, facts: Facts, live: Deployment, members: Sequence[Facts]) -> GrowPlan:
@@ -177,7 +181,7 @@ def _wait(
         waiting,
     )
     if isinstance(state, Progress):
-        error = state.overdue(
+        error = state.timeout_error(
             "cluster.not_grown",
             f"the PVC requests {growth.size}, but its volume was not expanded within {seconds:g}s",
             f"check the PVC and its events:\n  {commands.kubectl('get', 'pvc,events')}",

@@ -28,15 +28,15 @@ def refuse_idle_keep(request: "UpRequest") -> None:
         UsageError: `usage`.
     """
     if request.archive is None:
-        why, do = "no backup is configured", "add --archive STORE"
+        why, advice = "no backup is configured", "add --archive STORE"
     elif not request.spec.archive.prove:
         why = "old backups are only deleted after a restore test, and those tests are turned off"
-        do = "remove `archive.prove: false` from sturdis.yaml"
+        advice = "remove `archive.prove: false` from sturdis.yaml"
     elif not request.keep:
-        why, do = "its value is zero", "pass a duration such as 30d"
+        why, advice = "its value is zero", "pass a duration such as 30d"
     else:
         return
-    raise UsageError("usage", "--keep would have no effect", why=why, do=do)
+    raise UsageError("usage", "--keep would have no effect", why=why, do=advice)
 
 
 @contextmanager
@@ -65,17 +65,19 @@ def archiving(
     """
 
     @with_limits
-    def note(notice: Notice) -> None:
+    def on_notice(notice: Notice) -> None:
         if isinstance(notice, Followed):
             archives.remember(folder, archives.KnownArchive(str(store), notice.chain))
         notify(notice)
 
-    known = claimed = ""
+    known_chain = claimed_chain = ""
     recorded = archives.recall(folder)
     if recorded is not None and recorded.store == str(store):
-        known, claimed = ("", recorded.chain) if recorded.is_source else (recorded.chain, "")
+        known_chain, claimed_chain = (
+            ("", recorded.chain) if recorded.is_source else (recorded.chain, "")
+        )
     archiver = Archiver(
-        address, store, note, known=known, claimed=claimed, max_loss=specs.max_loss(request.spec),
+        address, store, on_notice, known=known_chain, claimed=claimed_chain, max_loss=specs.max_loss(request.spec),
         find_server=find_server, recorded_as=recorded_as, expect=request.spec.expect,
     )  # fmt: skip
     maintenance = Maintenance(archiver, Policy(request.keep, server=program))
@@ -87,11 +89,11 @@ def archiving(
 
 
 def _samples(archiver: Archiver, maintenance: Maintenance) -> list[Sample]:
-    stored, proof = archiver.stored, maintenance.last_proof
-    differs = proof is not None and proof.fails(archiver.known)
-    samples = [ARCHIVE_HEALTHY(int(archiver.is_healthy and not differs))]
+    stored, last_test = archiver.stored, maintenance.last_proof
+    test_failed = last_test is not None and last_test.has_failed_for(archiver.known)
+    samples = [ARCHIVE_HEALTHY(int(archiver.is_healthy and not test_failed))]
     if stored is not None:
         samples.append(ARCHIVE_STORED(stored.time_ms / 1000))
-    if proof is not None and not proof.differences:
-        samples.append(ARCHIVE_PROVEN(proof.time_ms / 1000))
+    if last_test is not None and not last_test.differences:
+        samples.append(ARCHIVE_PROVEN(last_test.time_ms / 1000))
     return samples

@@ -99,14 +99,14 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
             start_new_session=True,
             env={**os.environ, COMMAND: sturdis()},  # so error hints use the caller's command name
         )
-        started = None
+        result = None
         try:
-            started = _when_ready(process, Path(log.name), log_offset)
+            result = _when_ready(process, Path(log.name), log_offset)
         finally:
-            if started is None:  # interrupted
+            if result is None:  # interrupted
                 process.terminate()
                 process.wait()
-    return started
+    return result
 
 
 def _when_ready(
@@ -148,19 +148,19 @@ def _process_at(address: str | None, processes: Sequence[UpProcess]) -> UpProces
 
     Environment variables are ignored.
     """
-    chosen = aims.choose(
+    target = aims.choose(
         TargetRequest(address, verb=("down",)), {}, [candidate.up for candidate in processes]
     )
     for process in processes:
-        if process.up == chosen.running:
+        if process.up == target.running:
             return process
     for process in processes:
-        first = process.up.at.first_url and addresses.parse(process.up.at.first_url)
-        if first and chosen.address.reaches(first.host, first.port):
+        initial_master = process.up.at.first_url and addresses.parse(process.up.at.first_url)
+        if initial_master and target.address.points_to(initial_master.host, initial_master.port):
             return process
     raise UsageError(
         "usage",
-        f"no local server is running at {chosen.address}",
+        f"no local server is running at {target.address}",
         why=f"this command only stops servers that were started with `{sturdis()} up` on this "
         "machine",
         do=f"list the local servers:\n  {sturdis()} status",
@@ -197,8 +197,8 @@ def look() -> list[Status]:
 
 def _status(server: UpServer) -> Status:
     try:
-        with at_address(server.url).link() as link:
-            info = client.info(link)
+        with at_address(server.url).link() as conn:
+            info = client.info(conn)
     except SturdisError as error:
         return Status(server, f"{error.what}: {error.why}")
     if not isinstance(info, dict):

@@ -21,7 +21,7 @@ class CommandBeside:
     def __init__(self, words: Sequence[str], environ: Mapping[str, str]) -> None:
         self.words = words
         self._environ = environ
-        self._running: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, ended: Callable[[int], None]) -> None:
         """Start the command. `ended` is called with its exit status, negative for a signal.
@@ -31,7 +31,7 @@ class CommandBeside:
         """
         try:
             environ = {**os.environ, **self._environ}
-            self._running = command = subprocess.Popen(self.words, env=environ)
+            self._process = command = subprocess.Popen(self.words, env=environ)
         except OSError as error:
             raise CommandError(
                 "command.not_found",
@@ -41,13 +41,13 @@ class CommandBeside:
             ) from error
         threading.Thread(target=lambda: ended(command.wait()), daemon=True).start()
 
-    def signal(self, number: int) -> None:
+    def forward_signal(self, number: int) -> None:
         """Forward a signal to the command, unless the terminal already delivered it."""
-        if self._running is None or (number == signal.SIGINT and signals.in_foreground()):
+        if self._process is None or (number == signal.SIGINT and signals.in_foreground()):
             return
-        self._running.send_signal(number)
+        self._process.send_signal(number)
 
     def close(self) -> None:
         """Stop the command with SIGTERM, and with SIGKILL if it does not exit in time."""
-        if self._running is not None:
-            process.end(self._running)
+        if self._process is not None:
+            process.end(self._process)

@@ -26,13 +26,15 @@ def setting(folder: DataFolder) -> str:
     Raises:
         DataError: `data.not_writable`: the folder cannot be read.
     """
-    if folder.fresh:
+    if folder.is_fresh:
         return ""
     with refusing(folder.path):
         conf = folder.path / CONF
-        before = _SETTING.search(files.read_small(conf)) if conf.exists() else None
-        commands = (folder.path / guard.FOLDER).glob("*.aof")
-        needed = max(int(before[1]) if before else 0, *map(_needed, commands), servers.DATABASES)
+        previous = _SETTING.search(files.read_small(conf)) if conf.exists() else None
+        aof_files = (folder.path / guard.FOLDER).glob("*.aof")
+        needed = max(
+            int(previous[1]) if previous else 0, *map(_needed, aof_files), servers.DATABASES
+        )
     return f"databases {needed}\n" if needed > servers.DATABASES else ""
 
 

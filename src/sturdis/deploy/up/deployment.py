@@ -131,7 +131,7 @@ def adopted_offer(folder: DataFolder) -> Offer:
         DataError: `data.locked` if the running binary is unknown.
         ServerError: `server.missing` if the binary is not available for a restart.
     """
-    record = folder.record()
+    record = folder.load_record()
     if record is None:
         raise _not_ours(
             folder, "the data directory has no record of which server binary is running"
@@ -214,12 +214,12 @@ class Deployment:
             key_files=key_files(),
             recipients=recipients(),
         )
-        notes = [note for note in (self._full_memory_note(), self.host.note) if note]
-        if self.folder.is_open:
-            close = shell_command("chmod", "700", str(self.folder.path))
+        notes = [note for note in (self._get_memory_warning(), self.host.note) if note]
+        if self.folder.is_accessible_to_others:
+            chmod_command = shell_command("chmod", "700", str(self.folder.path))
             notes.append(
                 "other users on this machine can access the data directory. Restrict it:\n"
-                f"  {close}"
+                f"  {chmod_command}"
             )
         try:
             self.stack.enter_context(running.announced(entry))
@@ -236,14 +236,14 @@ class Deployment:
         """Start the archiver, and return the address of its store."""
         from sturdis.deploy.up.archiving import archiving
 
-        program = self.offer.server.path
+        binary = self.offer.server.path
         samples = self.stack.enter_context(
-            archiving(self.request, self.folder.path, store, address, notify, program=program)
+            archiving(self.request, self.folder.path, store, address, notify, program=binary)
         )
         self.more_metrics.append(samples)
         return str(store)
 
-    def _full_memory_note(self) -> str:
+    def _get_memory_warning(self) -> str:
         """Return a warning if the server is already at `maxmemory`; otherwise an empty string."""
         try:
             info = ports.server_info(self.host.place, "memory")
@@ -278,15 +278,20 @@ def prepare(request: UpRequest) -> Iterator[Deployment]:
         offer = choose_server(request, folder)
         archive = _archive(request, folder)
         metrics = stack.enter_context(closing(listen_for_metrics(request)))
-        place = _place(request, folder)
-        address = Address(place.host, place.port, password=place.password, path=place.socket)
+        probe_address = _place(request, folder)
+        address = Address(
+            probe_address.host,
+            probe_address.port,
+            password=probe_address.password,
+            path=probe_address.socket,
+        )
         metrics.serve(address)
-        planned = describe(request, folder, offer, place.port, metrics.port)
+        server_info = describe(request, folder, offer, probe_address.port, metrics.port)
         stack.callback(signals.ignore)
-        environ = environment(planned, request.password)
-        host = LocalHost(offer.server, folder, place, request.command, environ)
+        environ = environment(server_info, request.password)
+        host = LocalHost(offer.server, folder, probe_address, request.command, environ)
         archiver = None if archive is None else (archive, address)
-        yield Deployment(host, planned, request, folder, offer, stack, archiver, metrics.more)
+        yield Deployment(host, server_info, request, folder, offer, stack, archiver, metrics.more)
 
 
 def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
@@ -306,14 +311,14 @@ def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
 
     store = open_store(request.archive)
     archives.recall(folder.path)  # fail early if a newer version wrote the record
-    if folder.fresh:
+    if folder.is_fresh:
         segments.begin_archive(store)
     return store
 
 
 def environment(at: UpServer, password: str | None) -> dict[str, str]:
     """Return the variables to add to the environment of the user's command."""
-    variables = {"REDIS_URL": at.url_with(password), TARGET_VARIABLE: at.url}
+    variables = {"REDIS_URL": at.build_url(password), TARGET_VARIABLE: at.url}
     return variables if password is None else variables | {PASSWORD_VARIABLE: password}
 
 
@@ -407,10 +412,10 @@ def choose_server(request: UpRequest, folder: DataFolder) -> Offer:
     if folder.left_behind is not None:
         return adopted_offer(folder)
     data_folder.require_named_server(folder, request.server)
-    record = None if folder.fresh else folder.record()  # without data, any server will do
+    record = None if folder.is_fresh else folder.load_record()  # without data, any server will do
     offers = binaries.offers(request.server, record, folder.path, or_compatible=True)
     offer = servers.choose(offers)
-    if folder.fresh:
+    if folder.is_fresh:
         remember(folder, offer)
     else:
         servers.refuse_unreadable(offer.server, record)
@@ -419,15 +424,15 @@ def choose_server(request: UpRequest, folder: DataFolder) -> Offer:
 
 def remember(folder: DataFolder, offer: Offer) -> None:
     """Record in the data folder which server binary uses it."""
-    folder.remember(binaries.record(offer.server))
+    folder.save_record(binaries.record(offer.server))
     if not folder.ephemeral:
         programs.remember(folder.path, offer.server.path)
 
 
 def _claim_redis_port(request: UpRequest) -> int:
     default = 0 if request.ephemeral else REDIS_PORT
-    wanted = default if request.port is None else request.port
-    return ports.claim(wanted, option="--port", beside=request.bind)
+    requested_port = default if request.port is None else request.port
+    return ports.claim(requested_port, option="--port", beside=request.bind)
 
 
 def describe(
@@ -443,7 +448,7 @@ def describe(
         server=str(offer.server),
         server_path=offer.server.path,
         chosen=offer.origin.value,
-        tested=offer.server.tested,
+        tested=offer.server.is_tested,
         password_required=request.password is not None,
         drills=request.drills,
     )
@@ -456,8 +461,8 @@ def listen_for_metrics(request: UpRequest) -> MetricsEndpoint:
         PortError: The port cannot be listened on.
     """
     default = 0 if request.ephemeral else request.spec.monitoring.exporter.port
-    wanted = default if request.metrics_port is None else request.metrics_port
+    requested_port = default if request.metrics_port is None else request.metrics_port
     try:
-        return MetricsEndpoint(ports.LOOPBACK, wanted)
+        return MetricsEndpoint(ports.LOOPBACK, requested_port)
     except OSError as error:
-        raise ports.refusal(wanted, error, option="--metrics-port") from error
+        raise ports.refusal(requested_port, error, option="--metrics-port") from error

@@ -88,13 +88,13 @@ class LocalHost:
         self._folder = folder
         self.place = place
         self.command = CommandBeside(command, environ)
-        self._every = every
+        self._probe_interval = every
         self._arguments = arguments
-        self._before_start = before_start or self._make_safe
+        self._before_start = before_start or self._run_aof_guard
         self.events: SimpleQueue[Event] = SimpleQueue()
         """Queue of server events, command events and stop requests."""
         self._process: ServerProcess | None = None
-        self._ended_at = 0.0
+        self._exited_at = 0.0
         """Monotonic time of the server's last unexpected exit."""
         self.note = ""
         """A note about the data, shown when the server is ready; empty for none."""
@@ -117,26 +117,28 @@ class LocalHost:
         """
         self._stop_probing.set()  # Stops the probes of the previous start.
         self._stop_probing = threading.Event()
-        left_behind = self._folder.left_behind
-        adopted = Adopted(left_behind) if left_behind is not None and life == 1 else None
-        repaired = None if adopted else self._before_start(life)
-        self._process = process = adopted or self._spawned(life)
+        orphan_pid = self._folder.left_behind
+        adopted = Adopted(orphan_pid) if orphan_pid is not None and life == 1 else None
+        repair_result = None if adopted else self._before_start(life)
+        self._process = process = adopted or self._spawn_server(life)
         address = f"redis://{self.place.host}:{self.place.port}"
-        self._folder.hold(Holder(os.getpid(), process.pid, address, self.place.socket))
+        self._folder.write_lock_holder(Holder(os.getpid(), process.pid, address, self.place.socket))
         _in_background(lambda: self.events.put(ServerExited(life, process.wait())))
-        _in_background(watch, self.place, life, self._every, self.events.put, self._stop_probing)
-        return repaired
+        _in_background(
+            watch, self.place, life, self._probe_interval, self.events.put, self._stop_probing
+        )
+        return repair_result
 
-    def _make_safe(self, life: int) -> GuardResult | None:
-        repaired = aof_guard.make_safe(self._folder, self._server)
-        if life == 1:
+    def _run_aof_guard(self, start_count: int) -> GuardResult | None:
+        repair_result = aof_guard.make_safe(self._folder, self._server)
+        if start_count == 1:
             self.note = snapshot.compare(self._folder, self._server)
-        return repaired
+        return repair_result
 
-    def _spawned(self, life: int) -> ServerProcess:
+    def _spawn_server(self, start_count: int) -> ServerProcess:
         command = [self._server.path, str(self._folder.conf), *self._arguments]
         try:
-            with self._folder.open_log(again=life > 1) as log:
+            with self._folder.open_log(again=start_count > 1) as log:
                 return local_process.start(
                     command, self._folder.path, log, [self._folder.lock_for_server()]
                 )
@@ -148,7 +150,7 @@ class LocalHost:
                 do=f"specify a working Redis or Valkey binary:\n  {sturdis()} up --server PATH",
             ) from error
 
-    def act(self, action: Action) -> None:
+    def perform_action(self, action: Action) -> None:
         """Carry out a supervisor action that reports nothing to the user.
 
         Raises:
@@ -158,7 +160,7 @@ class LocalHost:
             case RunCommand():
                 self.command.start(lambda status: self.events.put(CommandExited(status)))
             case SignalCommand(signal=number):
-                self.command.signal(number)
+                self.command.forward_signal(number)
             case StopServer():
                 self._stop_probing.set()
                 if self._process is not None:
@@ -170,7 +172,7 @@ class LocalHost:
                 timer.daemon = True
                 timer.start()
 
-    def send(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to a server that this program started, unless it has ended already."""
         if isinstance(self._process, subprocess.Popen):
             self._process.send_signal(number)
@@ -179,22 +181,22 @@ class LocalHost:
         """Return the CPU time used by the server, or None if unknown."""
         return None if self._process is None else local_process.cpu_ticks(self._process.pid)
 
-    def signals(self) -> AbstractContextManager[None]:
+    def handle_signals(self) -> AbstractContextManager[None]:
         """Return a context manager that turns SIGINT, SIGTERM and SIGHUP into stop requests."""
         return emitted(self.events.put)
 
-    def completed(self, notice: Notice) -> Notice:
+    def enrich_notice(self, notice: Notice) -> Notice:
         """Add the server's log tail or downtime to a notice."""
         match notice:
             case Ended():
-                self._ended_at = time.monotonic()
-                return replace(notice, last_words=self.log_tail())
+                self._exited_at = time.monotonic()
+                return replace(notice, last_words=self.read_log_tail())
             case ServesAgain():
-                return replace(notice, seconds=time.monotonic() - self._ended_at)
+                return replace(notice, seconds=time.monotonic() - self._exited_at)
             case _:
                 return notice
 
-    def log_tail(self) -> str:
+    def read_log_tail(self) -> str:
         """Return the last lines of the server's log."""
         with contextlib.suppress(OSError):
             with self._folder.log.open("rb") as log:
@@ -234,34 +236,34 @@ def watch(
     Probes are frequent until the server is ready. After that, `every` is both the probe interval
     and the reply timeout, in seconds.
     """
-    pause = INTERVAL
-    while not (ready := _probe_start(place, life, emit)) and not stop.wait(pause):
-        pause = min(pause * 1.1, LONGEST_INTERVAL)
-    pause = every
-    while ready and not stop.wait(pause):
-        began = time.monotonic()
+    delay = INTERVAL
+    while not (ready := _probe_start(place, life, emit)) and not stop.wait(delay):
+        delay = min(delay * 1.1, LONGEST_INTERVAL)
+    delay = every
+    while ready and not stop.wait(delay):
+        started_at = time.monotonic()
         try:
             emit(Replied(life, ping(place, seconds=every)))
         except OSError:
             emit(Unanswered(life))
-        pause = max(0.0, every - (time.monotonic() - began))
+        delay = max(0.0, every - (time.monotonic() - started_at))
 
 
-def _probe_start(place: ProbeAddress, life: int, emit: EmitProbe) -> bool:
+def _probe_start(address: ProbeAddress, start_count: int, emit: EmitProbe) -> bool:
     """Probe a starting server once; return whether it is ready."""
     try:
-        reply = ping(place, seconds=REPLY_SECONDS)
+        reply = ping(address, seconds=REPLY_SECONDS)
         if not reply.startswith((*liveness.READY, liveness.LOADING)):
-            emit(Replied(life, reply))
+            emit(Replied(start_count, reply))
             return False
-        info = server_info(place)
+        info = server_info(address)
     except (OSError, ValueError):
         return False
-    if not runs_with(info, place.conf):
+    if not runs_with(info, address.conf):
         return False
     if total := int(info.get("loading_total_bytes", 0)):
-        emit(Loaded(life, int(info.get("loading_loaded_bytes", 0)), total))
-    emit(Replied(life, reply))
+        emit(Loaded(start_count, int(info.get("loading_loaded_bytes", 0)), total))
+    emit(Replied(start_count, reply))
     return liveness.ready(reply)
 
 
@@ -287,13 +289,13 @@ def emitted(
         yield
         return
 
-    last: dict[int, float] = {}
+    last_received: dict[int, float] = {}
 
     def request_stop(number: int, _frame: FrameType | None) -> None:
-        moment = now()
+        timestamp = now()
         window = ONE_HANGUP_SECONDS if number == signal.SIGHUP else ONE_REQUEST_SECONDS
-        is_new = moment - last.get(number, -math.inf) > window
-        last[number] = moment
+        is_new = timestamp - last_received.get(number, -math.inf) > window
+        last_received[number] = timestamp
         if is_new:
             emit(StopRequested(number))
 

@@ -85,9 +85,9 @@ def run_server(
     """
     state, actions = supervisor.begin(limits, command_wanted=bool(host.command.words))
     try:
-        with host.signals():
+        with host.handle_signals():
             _act(actions, host, ready, notify)
-            while not state.over:
+            while not state.is_finished:
                 state, actions = supervisor.step(state, host.events.get())
                 _act(actions, host, ready, notify)
     finally:
@@ -109,40 +109,42 @@ def _act(
             case Announce():
                 notify(ready())
             case Notify(notice=notice):
-                notify(host.completed(notice))
+                notify(host.enrich_notice(notice))
             case _:
-                host.act(action)
+                host.perform_action(action)
 
 
 def _outcome(state: RunState, host: LocalHost, limits: Limits) -> int:
     unclean = state.reason is EndReason.ASKED and state.server_status != 0
     if unclean or state.reason in (EndReason.NOT_READY, EndReason.SERVER_EXITED):
-        raise _failure(state, limits, host.log_tail() or "the server's log is empty", host.data)
+        raise _failure(
+            state, limits, host.read_log_tail() or "the server's log is empty", host.data
+        )
     return 128 - state.status if state.status < 0 else state.status
 
 
-def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> SturdisError:
+def _failure(state: RunState, limits: Limits, log_tail: str, data: str) -> SturdisError:
     if state.reason is EndReason.NOT_READY:
         return ServerError(
             "server.not_ready",
             f"the server did not reply to PING with PONG within {limits.start:.0f}s",
-            why=last_words,
+            why=log_tail,
             do="increase memory.limit in sturdis.yaml, which also extends this timeout, and "
             "start the server again",
         )
-    if state.reason is EndReason.SERVER_EXITED and IN_USE in last_words:
+    if state.reason is EndReason.SERVER_EXITED and IN_USE in log_tail:
         return PortError(
             "port.lost",
             "another process took the server's port during startup",
-            why=last_words,
+            why=log_tail,
             do="try again, or choose another port with --port",
         )
-    if state.reason is EndReason.SERVER_EXITED and re.search(servers.LOADING_FAILED, last_words):
+    if state.reason is EndReason.SERVER_EXITED and re.search(servers.LOADING_FAILED, log_tail):
         # The AOF guard does not read the base file; only the server verifies its checksum.
         return aof_guard.newer_base_error(Path(data)) or DataError(
             "data.corrupt",
             f"the server cannot load the append-only file in {data}",
-            why=last_words,
+            why=log_tail,
             do="see how much of the data can be recovered (you are asked before anything is "
             "changed):\n"
             f"  {PLAIN.sturdis('repair', data)}",
@@ -151,6 +153,6 @@ def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> Stu
     return ServerError(
         "server.exited",
         f"the server {supervisor.exit_text(state.server_status)}{suffix}",
-        why=last_words,
+        why=log_tail,
         do="fix the problem shown in the log lines above, then start the server again",
     )

@@ -37,7 +37,7 @@ def compare(folder: DataFolder, server: Server) -> str:
     Raises:
         DataError: `data.newer_snapshot`: a snapshot is newer, and holds something else.
     """
-    if folder.ephemeral or folder.fresh:
+    if folder.ephemeral or folder.is_fresh:
         return ""
     contents = survey(folder.path)
     if unloaded := forms.passed_over(contents):
@@ -51,15 +51,17 @@ def compare(folder: DataFolder, server: Server) -> str:
     if not note or contents.newest is None or not contents.newest.is_snapshot:
         return note
     try:
-        with tempfile.TemporaryDirectory(prefix="sturdis-") as top:
-            of_file = _digest(server, _linked_file(folder.path, Path(top, "file")), "yes")
+        with tempfile.TemporaryDirectory(prefix="sturdis-") as temp_dir:
+            aof_digest = _digest(server, _linked_file(folder.path, Path(temp_dir, "file")), "yes")
             snapshot = folder.path / contents.newest.name
-            of_snapshot = _digest(server, _linked_snapshot(snapshot, Path(top, "rdb")), "no")
+            snapshot_digest = _digest(
+                server, _linked_snapshot(snapshot, Path(temp_dir, "rdb")), "no"
+            )
     except OSError:
         return note
-    if of_file is None or of_snapshot is None:
+    if aof_digest is None or snapshot_digest is None:
         return note
-    if of_file != of_snapshot:
+    if aof_digest != snapshot_digest:
         raise forms.newer_snapshot(contents, contents.newest)
     return ""
 
@@ -68,7 +70,7 @@ def _linked_file(folder: Path, copy: Path) -> Path:
     """Make a folder with symlinks to the AOF, plus a new incremental file that takes all writes."""
     parts = copy / guard.FOLDER
     parts.mkdir(parents=True)
-    loaded = manifests.parse((folder / guard.FOLDER / guard.MANIFEST).read_bytes()).loaded
+    loaded = manifests.parse((folder / guard.FOLDER / guard.MANIFEST).read_bytes()).active_files
     for entry in loaded:
         name = os.fsdecode(entry.name)
         (parts / name).symlink_to(folder.absolute() / guard.FOLDER / name)
@@ -109,8 +111,8 @@ def _remove_expiring(link: "Link") -> None:
         if name.startswith("db"):
             client.ask(link, [("SELECT", name.removeprefix("db"))])
             for keys in client.steps(link):
-                times = client.ask(link, (("PTTL", key) for key in keys))
-                expiring = [key for key, time in zip(keys, times, strict=True) if time != _NEVER]
+                ttls = client.ask(link, (("PTTL", key) for key in keys))
+                expiring = [key for key, ttl in zip(keys, ttls, strict=True) if ttl != _NEVER]
                 client.ask(link, (("DEL", key) for key in expiring))
 
 

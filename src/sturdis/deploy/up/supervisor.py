@@ -295,7 +295,7 @@ class RunState(Struct, frozen=True):
     """The server's exit status at the end of the run; negative for a signal."""
 
     @property
-    def over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the run has ended."""
         return self.phase is RunPhase.ENDED
 
@@ -305,13 +305,13 @@ Step = tuple[RunState, tuple[Action, ...]]
 
 def begin(allowed: Limits, *, command_wanted: bool = False) -> Step:
     """Return the state of a new run, and its first actions."""
-    return _start(RunState(allowed, command_wanted=command_wanted), life=1)
+    return _start(RunState(allowed, command_wanted=command_wanted), start_count=1)
 
 
 def step(state: RunState, event: Event) -> Step:
     """Return the state and the actions that follow from `event`."""
     match event:
-        case _ if state.over:
+        case _ if state.is_finished:
             return state, ()
         case StopRequested(signal=signal):
             return _stop_requested(state, signal)
@@ -348,24 +348,27 @@ def _of_living_server(state: RunState, event: OfServer) -> Step:
     return state, ()
 
 
-def _start(state: RunState, life: int) -> Step:
-    starting = replace(state, phase=RunPhase.STARTING, life=life, reply="+PONG", silent=0)
-    return starting, (StartServer(life), Schedule(state.limits.start, StartOverdue(life)))
+def _start(state: RunState, start_count: int) -> Step:
+    starting = replace(state, phase=RunPhase.STARTING, life=start_count, reply="+PONG", silent=0)
+    return starting, (
+        StartServer(start_count),
+        Schedule(state.limits.start, StartOverdue(start_count)),
+    )
 
 
 def _serve(state: RunState, reply: str) -> Step:
-    first = not state.served
-    command = (RunCommand(),) if first and state.command_wanted else ()
-    serving = replace(
+    is_first_start = not state.served
+    command = (RunCommand(),) if is_first_start and state.command_wanted else ()
+    new_state = replace(
         state,
         phase=RunPhase.SERVING,
         served=True,
         command_running=state.command_running or bool(command),
     )
-    ready: Action = Announce() if first else Notify(ServesAgain())
-    steady = Schedule(liveness.steady_after(state.wait), Steady(state.life))
-    serving, notices = _replied(serving, reply)
-    return serving, (ready, *notices, *command, steady)
+    ready: Action = Announce() if is_first_start else Notify(ServesAgain())
+    stable_timer = Schedule(liveness.steady_after(state.wait), Steady(state.life))
+    new_state, notices = _replied(new_state, reply)
+    return new_state, (ready, *notices, *command, stable_timer)
 
 
 def _replied(state: RunState, reply: str) -> Step:
@@ -376,28 +379,28 @@ def _replied(state: RunState, reply: str) -> Step:
 
 
 def _unanswered(state: RunState) -> Step:
-    silent = replace(state, silent=state.silent + 1)
-    if silent.silent < state.limits.silent_probes:
-        return silent, ()
+    new_state = replace(state, silent=state.silent + 1)
+    if new_state.silent < state.limits.silent_probes:
+        return new_state, ()
     seconds = state.limits.probe * state.limits.silent_probes
-    return _restart(silent, Notify(Silent(seconds)))
+    return _restart(new_state, Notify(Silent(seconds)))
 
 
 def _restart(state: RunState, reason: Notify) -> Step:
-    overdue = Schedule(state.limits.stop, StopOverdue(state.life))
-    return replace(state, phase=RunPhase.REPLACING), (reason, StopServer(), overdue)
+    stop_timer = Schedule(state.limits.stop, StopOverdue(state.life))
+    return replace(state, phase=RunPhase.REPLACING), (reason, StopServer(), stop_timer)
 
 
 def _stop(state: RunState, reason: EndReason, status: int = 0) -> Step:
     """End the run once the server has exited, or immediately if it is not running."""
-    ending = replace(state, phase=RunPhase.STOPPING, reason=reason, status=status)
+    new_state = replace(state, phase=RunPhase.STOPPING, reason=reason, status=status)
     match state.phase:
         case RunPhase.WAITING:
-            return replace(ending, phase=RunPhase.ENDED), ()
+            return replace(new_state, phase=RunPhase.ENDED), ()
         case RunPhase.REPLACING:  # the server is being stopped already
-            return ending, ()
+            return new_state, ()
         case _:
-            return ending, (StopServer(), Schedule(state.limits.stop, StopOverdue(state.life)))
+            return new_state, (StopServer(), Schedule(state.limits.stop, StopOverdue(state.life)))
 
 
 def _stop_requested(state: RunState, signal: int) -> Step:
@@ -423,17 +426,17 @@ def _server_exited(state: RunState, status: int) -> Step:
         return replace(state, phase=RunPhase.ENDED, server_status=status), ()
     if not state.served:
         reason = EndReason.SERVER_EXITED
-        over = replace(state, phase=RunPhase.ENDED, reason=reason, status=status)
-        return replace(over, server_status=status), ()
+        final_state = replace(state, phase=RunPhase.ENDED, reason=reason, status=status)
+        return replace(final_state, server_status=status), ()
     if state.phase is RunPhase.WAITING:
         return state, ()
     wait = liveness.next_wait(state.wait)
-    ended = Notify(Ended(status, wait))
+    exit_notice = Notify(Ended(status, wait))
     waiting = replace(state, phase=RunPhase.WAITING, wait=wait)
     if wait:
-        return waiting, (ended, Schedule(wait, RestartDue(state.life)))
-    started, actions = _start(waiting, state.life + 1)
-    return started, (ended, *actions)
+        return waiting, (exit_notice, Schedule(wait, RestartDue(state.life)))
+    new_state, actions = _start(waiting, state.life + 1)
+    return new_state, (exit_notice, *actions)
 
 
 def exit_text(status: int) -> str:

@@ -47,7 +47,7 @@ class BrokenDeployment:
     declare_off: Callable[[str], None]
     """Runs `doctor`'s recovery for a dead node; returns once the pod serves on another node."""
 
-    def pod(self) -> Manifest:
+    def get_pod(self) -> Manifest:
         """Return the current manifest of the server's pod.
 
         Raises:
@@ -55,14 +55,14 @@ class BrokenDeployment:
         """
         return kubernetes_pod.find_pod(self.cluster, self.place)
 
-    def container(self, pod: Manifest) -> Manifest:
+    def get_container_status(self, pod: Manifest) -> Manifest:
         """Return the kubelet's status of the server's container; empty if there is none yet."""
         statuses = container_statuses(pod)
         return next((status for status in statuses if status["name"] == self.place.container), {})
 
     def server(self, pod: Manifest) -> NodeServer:
         """Return the node, pod and container ids that fill the placeholders of hooks."""
-        meta, container = pod["metadata"], self.container(pod).get("containerID", "")
+        meta, container = pod["metadata"], self.get_container_status(pod).get("containerID", "")
         return NodeServer(
             node=pod["spec"].get("nodeName", ""),
             namespace=meta["namespace"],
@@ -78,8 +78,8 @@ class BrokenDeployment:
             TargetError: The server does not answer.
             AccessError: Authentication failed.
         """
-        with Link(self.address) as link:
-            return link.call(*words)
+        with Link(self.address) as conn:
+            return conn.call(*words)
 
     def info(self) -> dict[str, str]:
         """Return the fields of INFO.
@@ -139,12 +139,12 @@ class BrokenDeployment:
         )
 
 
-def _failed(words: Command, why: str) -> DrillError:
+def _failed(argv: Command, why: str) -> DrillError:
     return DrillError(
         "drill.hook_failed",
-        f"the hook {words[0]} failed",
+        f"the hook {argv[0]} failed",
         why=why,
-        do=f"run the hook manually to debug it:\n  {shell_command(*words)}",
+        do=f"run the hook manually to debug it:\n  {shell_command(*argv)}",
     )
 
 

@@ -76,8 +76,8 @@ class PodDeleted(ClusterFault):
 
     options: fault_options.PodDelete
     _uid = ""
-    _began = 0.0
-    _longest: float | None = None
+    _started_at = 0.0
+    _max_downtime: float | None = None
 
     @staticmethod
     def rights(namespace: str) -> Iterator[Right]:
@@ -87,8 +87,8 @@ class PodDeleted(ClusterFault):
     def inject(self, number: int) -> Sequence[Event]:
         """Delete the current pod by its UID, so that a replacement is never deleted."""
         del number
-        uid = self.on.pod()["metadata"]["uid"]
-        self._began = time.monotonic()
+        uid = self.on.get_pod()["metadata"]["uid"]
+        self._started_at = time.monotonic()
         self.on.cluster.delete(self.on.place.pod, uid=uid)
         self._uid = uid
         return ()
@@ -98,14 +98,14 @@ class PodDeleted(ClusterFault):
         del number
         if self._uid:
             self.on.wait_until_ready(lambda pod: pod["metadata"]["uid"] != self._uid, seconds)
-            self._longest = max(self._longest or 0.0, time.monotonic() - self._began)
+            self._max_downtime = max(self._max_downtime or 0.0, time.monotonic() - self._started_at)
             self.counts["deleted"] += 1
             self._uid = ""
         return ()
 
     def figures(self) -> Figures:
         """Return the number of deleted pods, and the longest downtime in seconds."""
-        return {"deleted": self.counts["deleted"], "longest_away": self._longest}
+        return {"deleted": self.counts["deleted"], "longest_away": self._max_downtime}
 
 
 class ContainerKilled(ClusterFault):
@@ -121,16 +121,16 @@ class ContainerKilled(ClusterFault):
         Raises:
             DrillError: `drill.hook_failed`, also if the server lives on.
         """
-        pod = self.on.pod()
-        container = self.on.container(pod).get("containerID", "")
+        pod = self.on.get_pod()
+        container = self.on.get_container_status(pod).get("containerID", "")
         with LastInfo(self.on.address, self.on.now) as watch:
             self.on.run(self.on.hooks.kill, self.on.server(pod))
-            at, info = watch.last(DEAD_SECONDS)
+            timestamp, info = watch.wait_for_final_info(DEAD_SECONDS)
         self._container = container
         delayed, pending = info.get("aof_delayed_fsync"), info.get("aof_pending_bio_fsync")
         return (
             Killed(
-                at, number, int(info.get("process_id", 0)),
+                timestamp, number, int(info.get("process_id", 0)),
                 delayed_fsyncs=None if delayed is None else int(delayed),
                 fsync_pending=None if pending is None else pending != "0",
             ),
@@ -138,17 +138,19 @@ class ContainerKilled(ClusterFault):
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Wait until the pod is ready, with a new container if the server was killed."""
-        pod = self.on.wait_until_ready(self._has_another_container, seconds)
+        pod = self.on.wait_until_ready(self._has_new_container, seconds)
         if not self._container:  # the hook failed, so it may be the same container
             return ()
-        last = (self.on.container(pod).get("lastState") or {}).get("terminated") or {}
+        last = (self.on.get_container_status(pod).get("lastState") or {}).get("terminated") or {}
         self.counts["kills"] += last.get("exitCode") == SIGKILLED
         self._container = ""
         pid = int(self.on.info().get("process_id", 0))
         return (Served(self.on.now(), number, pid),)
 
-    def _has_another_container(self, pod: Manifest) -> bool:
-        return bool(self.on.container(pod).get("containerID") not in {None, self._container})
+    def _has_new_container(self, pod: Manifest) -> bool:
+        return bool(
+            self.on.get_container_status(pod).get("containerID") not in {None, self._container}
+        )
 
     def figures(self) -> Figures:
         """Return the number of containers that died of SIGKILL. Clean shutdowns do not count."""
@@ -162,7 +164,7 @@ class NodeCrashed(ClusterFault):
     hook = "node_crash"
     _node = ""
     _steps: Sequence[int] = ()
-    _longest: float | None = None
+    _max_move_seconds: float | None = None
 
     @staticmethod
     def rights(namespace: str) -> Iterator[Right]:
@@ -177,14 +179,14 @@ class NodeCrashed(ClusterFault):
             DrillError: `drill.hook_failed`, also if the node still reports.
         """
         del number
-        server = self.on.server(self.on.pod())
+        server = self.on.server(self.on.get_pod())
         # Steps are undone in reverse: the node is powered on before its taint is removed.
         taint = self.on.journal.note(TakeOffTaint(self.on.cluster.name, server.node))
         self._node, self._steps = server.node, [taint]
-        hooks, within = self.on.hooks, self.options.silent_within
+        hooks, timeout = self.on.hooks, self.options.silent_within
         power = self.on.run_undoable(hooks.node_crash, hooks.node_return, server)
         self._steps = [taint, power]
-        reports = self.on.cluster.watch(NODE, "", name=server.node, seconds=within)
+        reports = self.on.cluster.watch(NODE, "", name=server.node, seconds=timeout)
         if any(map(nodes.is_silent, reports)):
             return ()
         raise DrillError(
@@ -203,15 +205,17 @@ class NodeCrashed(ClusterFault):
         node, self._node = self._node, ""
         manifest = self.on.cluster.get(Ref(NODE, node))
         if manifest is not None and nodes.is_silent(manifest):
-            began = time.monotonic()
+            started_at = time.monotonic()
             self.on.declare_off(node)
-            self._longest = max(self._longest or 0.0, time.monotonic() - began)
+            self._max_move_seconds = max(
+                self._max_move_seconds or 0.0, time.monotonic() - started_at
+            )
             self.counts["moved"] += 1
         for step in reversed(self._steps):
             self.on.journal.undo(step)
-        served = self.on.wait_until_ready(lambda _pod: True, seconds)
+        ready_pod = self.on.wait_until_ready(lambda _pod: True, seconds)
         wait_until_back(self.on.cluster, node, seconds)
-        self.counts["returned"] += served["spec"].get("nodeName") != node
+        self.counts["returned"] += ready_pod["spec"].get("nodeName") != node
         return ()
 
     def figures(self) -> Figures:
@@ -221,7 +225,7 @@ class NodeCrashed(ClusterFault):
         back.
         """
         counts = {name: self.counts[name] for name in ("moved", "returned")}
-        return {**counts, "longest_move": self._longest}
+        return {**counts, "longest_move": self._max_move_seconds}
 
 
 class MemoryFilled(ClusterFault):
@@ -240,11 +244,11 @@ class MemoryFilled(ClusterFault):
     def inject(self, number: int) -> Sequence[Event]:
         """Lower `maxmemory`, so that writes fail with OOM."""
         del number
-        on, limit = self.on, self._memory.limit()
-        ref, secret = on.place.pod, on.spec.access.password_secret or ""
-        self._step = on.journal.note(
+        deployment, limit = self.on, self._memory.get_maxmemory()
+        ref, secret = deployment.place.pod, deployment.spec.access.password_secret or ""
+        self._step = deployment.journal.note(
             SetPodConfiguration(
-                on.cluster.name, ref.namespace, ref.name, secret, "maxmemory", limit
+                deployment.cluster.name, ref.namespace, ref.name, secret, "maxmemory", limit
             )
         )
         self.counts["unmet"] += not self._memory.fill()
@@ -255,7 +259,7 @@ class MemoryFilled(ClusterFault):
         del number
         if self._step is not None:
             self._memory.free([(self.on.prefix, queue) for queue in QUEUES])
-            self.on.journal.undone(self._step)
+            self.on.journal.mark_undone(self._step)
             self._step = None
             self.on.wait_until_ready(lambda _pod: True, seconds)
         return ()
@@ -267,10 +271,10 @@ class MemoryFilled(ClusterFault):
         `restarts` the restarts of the server's container since `prepare`.
         """
         restarts = self._restart_count() - self._restarts
-        return {**self._memory.figures(), "unmet": self.counts["unmet"], "restarts": restarts}
+        return {**self._memory.get_stats(), "unmet": self.counts["unmet"], "restarts": restarts}
 
     def _restart_count(self) -> int:
-        return int(self.on.container(self.on.pod()).get("restartCount", 0))
+        return int(self.on.get_container_status(self.on.get_pod()).get("restartCount", 0))
 
 
 class PodPartitioned(ClusterFault):
@@ -288,13 +292,15 @@ class PodPartitioned(ClusterFault):
             ClusterError: A pod of load cannot be reached.
         """
         del number
-        pod, hooks = self.on.pod(), self.on.hooks
+        pod, hooks = self.on.get_pod(), self.on.hooks
         server = self.on.server(pod)
         self._step = self.on.run_undoable(hooks.partition, hooks.partition_end, server)
         end = time.monotonic() + self.options.seconds
-        if self.on.pods.writers:
+        if self.on.pods.languages:
             half = self.options.seconds / 2
-            self.counts["unmet"] += self.on.pods.connects(pod["status"]["podIP"], REDIS_PORT, half)
+            self.counts["unmet"] += self.on.pods.can_connect(
+                pod["status"]["podIP"], REDIS_PORT, half
+            )
         CLOCK.wait(max(0.0, end - time.monotonic()))
         return ()
 
@@ -309,7 +315,7 @@ class PodPartitioned(ClusterFault):
 
     def figures(self) -> Figures:
         """Return how often a pod connected despite the partition; None without load pods."""
-        return {"unmet": self.counts["unmet"] if self.on.pods.writers else None}
+        return {"unmet": self.counts["unmet"] if self.on.pods.languages else None}
 
 
 FAULTS: Mapping[type[Options], type[ClusterFault]] = {

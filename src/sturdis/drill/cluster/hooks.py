@@ -74,7 +74,7 @@ class NodeServer:
     container_id: str
 
     @property
-    def words(self) -> Mapping[str, str]:
+    def placeholder_values(self) -> Mapping[str, str]:
         """The value of each placeholder."""
         values = (self.node, self.namespace, self.pod, self.pod_uid, self.container_id)
         return dict(zip(PLACES, values, strict=True))
@@ -82,8 +82,8 @@ class NodeServer:
 
 def about(command: Command, server: NodeServer) -> Command:
     """Replace the placeholders in a command with the server's values."""
-    values = server.words
-    return tuple(BRACED.sub(lambda match: values[match[1]], word) for word in command)
+    values = server.placeholder_values
+    return tuple(BRACED.sub(lambda match: values[match[1]], arg) for arg in command)
 
 
 def names_server(command: Command) -> bool:
@@ -91,22 +91,22 @@ def names_server(command: Command) -> bool:
 
     A command without a pod or container placeholder affects everything on the node.
     """
-    return any(place in OF_SERVER for word in command for place in BRACED.findall(word))
+    return any(placeholder in OF_SERVER for arg in command for placeholder in BRACED.findall(arg))
 
 
 def abilities(hooks: Hooks) -> Abilities:
     """Map each drill action to the reason it is unavailable, or to an empty string."""
 
-    def why(command: Command, key: str) -> str:
+    def explain_missing(command: Command, key: str) -> str:
         return "" if command else f"requires a `{key}` command in the --hooks file"
 
     return {
         Ability.DELETE_POD: "",
         Ability.RESTART: "",
         Ability.SET_CONFIGURATION: "",
-        Ability.KILL: why(hooks.kill, "kill"),
-        Ability.NODE: why(hooks.node_crash, "node-crash"),
-        Ability.FIREWALL: why(hooks.partition, "partition"),
+        Ability.KILL: explain_missing(hooks.kill, "kill"),
+        Ability.NODE: explain_missing(hooks.node_crash, "node-crash"),
+        Ability.FIREWALL: explain_missing(hooks.partition, "partition"),
     }
 
 
@@ -117,9 +117,9 @@ def parse_hooks(text: str, path: str) -> Hooks:
         DrillError: `drill.invalid`, with what is wrong.
         FormatError: `format.newer`.
     """
-    parsed, unreadable = document.read(text, "hooks file", source=path)
-    if unreadable:
-        raise _invalid(path, "\n".join(map(str, unreadable)))
+    parsed, parse_errors = document.read(text, "hooks file", source=path)
+    if parse_errors:
+        raise _invalid(path, "\n".join(map(str, parse_errors)))
     try:
         hooks = msgspec.convert(parsed.plain, Hooks)
     except msgspec.ValidationError as error:
@@ -133,15 +133,17 @@ def parse_hooks(text: str, path: str) -> Hooks:
 
 def _problems(hooks: Hooks) -> Iterator[str]:
     commands = {name.replace("_", "-"): getattr(hooks, name) for name in COMMANDS}
-    for breaks, undoes in PAIRS:
-        if bool(commands[breaks]) != bool(commands[undoes]):
-            given, missing = (breaks, undoes) if commands[breaks] else (undoes, breaks)
-            yield f"`{given}` requires `{missing}`"
+    for fault_hook, undo_hook in PAIRS:
+        if bool(commands[fault_hook]) != bool(commands[undo_hook]):
+            present, missing = (
+                (fault_hook, undo_hook) if commands[fault_hook] else (undo_hook, fault_hook)
+            )
+            yield f"`{present}` requires `{missing}`"
     for key, command in commands.items():
-        for place in (name for word in command for name in BRACED.findall(word)):
-            if place not in PLACES:
+        for placeholder in (name for arg in command for name in BRACED.findall(arg)):
+            if placeholder not in PLACES:
                 yield (
-                    f"`{key}` uses the unknown placeholder {{{place}}} (available: "
+                    f"`{key}` uses the unknown placeholder {{{placeholder}}} (available: "
                     f"{', '.join(PLACES)})"
                 )
 
@@ -154,18 +156,20 @@ def _unquoted_words(text: Text) -> str:
         "or {{node}} as strings"
     )
     return "\n".join(
-        str(Problem(text.line((key, index)), what.format(index + 1, key)))
+        str(Problem(text.get_line_number((key, index)), what.format(index + 1, key)))
         for key, command in commands
         if isinstance(command, list)
-        for index, word in enumerate(command)
-        if not isinstance(word, str)
+        for index, arg in enumerate(command)
+        if not isinstance(arg, str)
     )
 
 
 def _suggestion(plain: object) -> str:
-    known = tuple(field.encode_name for field in msgspec.structs.fields(Hooks))
-    unknown = [str(key) for key in plain if key not in known] if isinstance(plain, dict) else []
-    return f"; {errors.did_you_mean(unknown[0], known)}" if unknown else ""
+    valid_keys = tuple(field.encode_name for field in msgspec.structs.fields(Hooks))
+    unknown = (
+        [str(key) for key in plain if key not in valid_keys] if isinstance(plain, dict) else []
+    )
+    return f"; {errors.did_you_mean(unknown[0], valid_keys)}" if unknown else ""
 
 
 def _invalid(path: str, why: str) -> DrillError:
@@ -187,13 +191,13 @@ def read(path: Path | None) -> Hooks:
     """
     if path is None:
         return NONE
-    do = "pass a UTF-8 YAML file. See docs/drills.md#in-a-cluster for an example"
-    hooks = parse_hooks(scenario_files.read_yaml(path, "hooks file", do=do), str(path))
+    advice = "pass a UTF-8 YAML file. See docs/drills.md#in-a-cluster for an example"
+    hooks = parse_hooks(scenario_files.read_yaml(path, "hooks file", do=advice), str(path))
     folder = path.resolve().parent
     commands = {name: _resolved(getattr(hooks, name), folder) for name in COMMANDS}
     return msgspec.structs.replace(hooks, **commands)
 
 
 def _resolved(command: Command, folder: Path) -> Command:
-    program = command[0] if command else ""
-    return (str(folder / program), *command[1:]) if "/" in program else command
+    executable = command[0] if command else ""
+    return (str(folder / executable), *command[1:]) if "/" in executable else command

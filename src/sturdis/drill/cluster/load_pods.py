@@ -117,14 +117,14 @@ CONNECTS: Mapping[str, Sequence[str]] = {
 
 def programs_config_map(name: str, namespace: str, labels: Mapping[str, str]) -> Manifest:
     """Return a ConfigMap with the Python and Node load programs."""
-    packed = io.BytesIO()
-    with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as library:
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as library:
         for path in (PACKAGE / name for name in LIBRARY_FILES):
             entry = zipfile.ZipInfo(str(path.relative_to(PACKAGE.parent)))  # without a date
             library.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
     script = (PACKAGE / "drill/load" / SCRIPT).read_bytes()
-    data = {LIBRARY: packed.getvalue(), SCRIPT: script}
-    return CONFIG_MAP.manifest(
+    data = {LIBRARY: buffer.getvalue(), SCRIPT: script}
+    return CONFIG_MAP.build_manifest(
         metadata={"name": name, "namespace": namespace, "labels": dict(labels)},
         immutable=True,
         binaryData={key: b64encode(content).decode() for key, content in data.items()},
@@ -179,7 +179,7 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         self._images = images
         self._journal = journal
         self._name = f"{spec.name}-drill-{name}"
-        self._away_from = away_from
+        self._excluded_node = away_from
 
     def __enter__(self) -> Self:
         """Start the pods, and return when all are ready.
@@ -190,8 +190,8 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         """
         if not self._images:
             return self
-        mounted = programs_config_map(self._name, self._spec.namespace, self._labels())
-        for manifest in (mounted, *self._pods()):
+        config_map = programs_config_map(self._name, self._spec.namespace, self._build_labels())
+        for manifest in (config_map, *self._build_pod_manifests()):
             ref = ref_of(manifest)
             step = DeleteObject(self._cluster.name, ref.kind.kind, ref.name, ref.namespace)
             self._journal.note(step)
@@ -203,18 +203,18 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         """Do nothing: the journal deletes the pods at the end of the run."""
 
     @property
-    def writers(self) -> Sequence[str]:
+    def languages(self) -> Sequence[str]:
         """The languages whose BullMQ client generates load, each in a pod of its own."""
         return tuple(self._images)
 
-    def pod(self, writer: str) -> Ref:
+    def get_pod_ref(self, writer: str) -> Ref:
         """Return a reference to the pod for the given language."""
         return Ref(POD, f"{self._name}-{writer}", self._spec.namespace)
 
-    def command(self, writer: str) -> Sequence[str]:
+    def build_exec_command(self, writer: str) -> Sequence[str]:
         """Return a local command that runs the load generator in its pod via `exec`."""
-        words = COMMANDS[writer]
-        return pod_load.exec_command(self._cluster.name, self.pod(writer), CONTAINER, words)
+        argv = COMMANDS[writer]
+        return pod_load.exec_command(self._cluster.name, self.get_pod_ref(writer), CONTAINER, argv)
 
     def run(self, writer: str, command: Sequence[str]) -> bytes:
         """Run a command in the given language's pod and return its output.
@@ -223,14 +223,14 @@ class LoadPods(AbstractContextManager["LoadPods"]):
             ClusterError: It cannot be run.
             DrillError: `drill.load_failed`: it failed.
         """
-        pod = self.pod(writer)
+        pod = self.get_pod_ref(writer)
         result = streams.run_program(self._cluster, pod, CONTAINER, command, seconds=ANSWER_SECONDS)
         if result.status:
             why = result.err.decode(errors="replace").strip().splitlines()[-1:]
             raise self._failure(f"{command[0]} exited with code {result.status}", *why)
         return result.out
 
-    def connects(self, host: str, port: int, seconds: float) -> bool:
+    def can_connect(self, host: str, port: int, seconds: float) -> bool:
         """Return whether a pod can connect to a server within `seconds`.
 
         Raises:
@@ -238,34 +238,34 @@ class LoadPods(AbstractContextManager["LoadPods"]):
             DrillError: `drill.load_failed`.
         """
         writer = next(iter(self._images))
-        words = (*CONNECTS[writer], host, str(port), str(seconds))
-        return self.run(writer, words).strip() == CONNECTED
+        argv = (*CONNECTS[writer], host, str(port), str(seconds))
+        return self.run(writer, argv).strip() == CONNECTED
 
-    def ahead(self) -> int:
+    def measure_clock_offset(self) -> int:
         """Return how far the pods' clock is ahead of this machine's, in milliseconds.
 
         Raises:
             ClusterError: A pod cannot be reached.
             DrillError: `drill.load_failed`.
         """
-        return min(self._clock_sample() for _sample in range(CLOCK_SAMPLES))[1]
+        return min(self._sample_clock() for _sample in range(CLOCK_SAMPLES))[1]
 
-    def _clock_sample(self) -> tuple[int, int]:
+    def _sample_clock(self) -> tuple[int, int]:
         """Return the round-trip time and the offset of the pods' clock, in milliseconds."""
         writer = next(iter(self._images))
-        began = CLOCK.now()
+        started_at = CLOCK.now()
         pod_time = int(self.run(writer, CLOCKS[writer]))
-        round_trip = CLOCK.now() - began
-        ahead = pod_time - began - round_trip // 2
+        round_trip = CLOCK.now() - started_at
+        offset = pod_time - started_at - round_trip // 2
         # Below the round-trip time, an offset may be measurement error.
-        return round_trip, 0 if abs(ahead) <= round_trip else ahead
+        return round_trip, 0 if abs(offset) <= round_trip else offset
 
-    def _labels(self) -> Mapping[str, str]:
+    def _build_labels(self) -> Mapping[str, str]:
         """Return labels that no Service of the deployment selects."""
         name = {"app.kubernetes.io/name": self._name, metadata.COMPONENT: COMPONENT}
         return name | metadata.client_label(self._spec)
 
-    def _pods(self) -> Iterator[Manifest]:
+    def _build_pod_manifests(self) -> Iterator[Manifest]:
         for writer, image in self._images.items():
             mounts = [
                 {"name": "programs", "mountPath": PROGRAMS_FOLDER, "readOnly": True},
@@ -283,35 +283,42 @@ class LoadPods(AbstractContextManager["LoadPods"]):
                 {"name": "programs", "configMap": {"name": self._name}},
                 {"name": "ledger", "emptyDir": {}},
             ]
-            spec["affinity"] = self._affinity(is_first=writer == next(iter(self._images)))
+            spec["affinity"] = self._build_affinity(is_first=writer == next(iter(self._images)))
             metadata = {
-                "name": self.pod(writer).name,
+                "name": self.get_pod_ref(writer).name,
                 "namespace": self._spec.namespace,
-                "labels": dict(self._labels()),
+                "labels": dict(self._build_labels()),
             }
-            yield POD.manifest(metadata=metadata, spec=spec)
+            yield POD.build_manifest(metadata=metadata, spec=spec)
 
-    def _affinity(self, *, is_first: bool) -> Manifest:
+    def _build_affinity(self, *, is_first: bool) -> Manifest:
         affinity: Manifest = {}
         if not is_first:
-            beside = {"labelSelector": {"matchLabels": self._labels()}, "topologyKey": HOSTNAME}
-            affinity["podAffinity"] = _required([beside])
-        if self._away_from:
-            elsewhere = {"key": HOSTNAME, "operator": "NotIn", "values": [self._away_from]}
-            terms = {"nodeSelectorTerms": [{"matchExpressions": [elsewhere]}]}
+            same_node_term = {
+                "labelSelector": {"matchLabels": self._build_labels()},
+                "topologyKey": HOSTNAME,
+            }
+            affinity["podAffinity"] = _required([same_node_term])
+        if self._excluded_node:
+            excluded_node_term = {
+                "key": HOSTNAME,
+                "operator": "NotIn",
+                "values": [self._excluded_node],
+            }
+            terms = {"nodeSelectorTerms": [{"matchExpressions": [excluded_node_term]}]}
             affinity["nodeAffinity"] = _required(terms)
         return affinity
 
     def _wait_until_ready(self) -> None:
         deadline = time.monotonic() + READY_SECONDS
         for writer in self._images:
-            ref, last = self.pod(writer), {}
+            ref, pod = self.get_pod_ref(writer), {}
             remaining = max(1.0, deadline - time.monotonic())
-            for last in self._cluster.watch(POD, ref.namespace, name=ref.name, seconds=remaining):
-                if is_ready(last) or cluster_target.is_stuck(last.get("status") or {}):
+            for pod in self._cluster.watch(POD, ref.namespace, name=ref.name, seconds=remaining):
+                if is_ready(pod) or cluster_target.is_stuck(pod.get("status") or {}):
                     break
-            if not is_ready(last):
-                why = cluster_target.reason(last.get("status") or {})
+            if not is_ready(pod):
+                why = cluster_target.reason(pod.get("status") or {})
                 raise self._failure(f"{ref} with image {self._images[writer]} did not start", why)
 
     def _failure(self, *why: str) -> DrillError:
@@ -352,8 +359,8 @@ class FollowedLog(AbstractContextManager["FollowedLog"]):
         self._size = 0
         self._stdin, self._stdin_peer = socket.socketpair()
         self._stopped = threading.Event()
-        self._following = threading.Thread(target=self._follow, daemon=True)
-        self._following.start()
+        self._thread = threading.Thread(target=self._follow, daemon=True)
+        self._thread.start()
 
     def finish(self) -> None:
         """Stop tailing and fetch the rest of the log. Call this after the writer has finished.
@@ -375,7 +382,7 @@ class FollowedLog(AbstractContextManager["FollowedLog"]):
         if not self._stopped.is_set():
             self._stopped.set()
             self._stdin_peer.close()
-            self._following.join()
+            self._thread.join()
             self._stdin.close()
 
     def _follow(self) -> None:
@@ -405,19 +412,21 @@ class PodLoad(AbstractContextManager["PodLoad"]):
     def __init__(self, cluster: Cluster, pods: LoadPods, plan: LoadPlan) -> None:
         local_folder, pod_folder = Path(plan.folder), f"{LOGS}/{Path(plan.folder).name}"
         name = f"{plan.writer}{SUFFIX}"
-        with ExitStack() as parts:
+        with ExitStack() as stack:
             pod_plan = msgspec.structs.replace(plan, folder=pod_folder)
-            process = LoadProcess(pods.command(plan.writer), pod_plan, errors_in=local_folder)
-            self._process = parts.enter_context(process)
-            followed = FollowedLog(
+            process = LoadProcess(
+                pods.build_exec_command(plan.writer), pod_plan, errors_in=local_folder
+            )
+            self._process = stack.enter_context(process)
+            follower = FollowedLog(
                 cluster,
-                pods.pod(plan.writer),
+                pods.get_pod_ref(plan.writer),
                 CONTAINER,
                 f"{pod_folder}/{name}",
                 local_folder / name,
             )
-            self._log = parts.enter_context(followed)
-            self._parts = parts.pop_all()
+            self._log = stack.enter_context(follower)
+            self._exit_stack = stack.pop_all()
 
     def stop_adding(self) -> None:
         """Stop the producers and leave the workers running."""
@@ -442,4 +451,4 @@ class PodLoad(AbstractContextManager["PodLoad"]):
         self._log.finish()
 
     def __exit__(self, *_error: object) -> None:
-        self._parts.close()
+        self._exit_stack.close()

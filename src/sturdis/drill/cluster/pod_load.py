@@ -25,17 +25,17 @@ def exec_command(
     context: str | None, pod: Ref, container: str, words: Sequence[str]
 ) -> tuple[str, ...]:
     """Return the command of a local process that runs `words` in a container."""
-    where = (context or "", pod.namespace, pod.name, container)
-    return (*RUN_MODULE, __name__, *where, *words)
+    target_args = (context or "", pod.namespace, pod.name, container)
+    return (*RUN_MODULE, __name__, *target_args, *words)
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run the load; return its exit status."""
-    context, namespace, pod, container, *words = arguments
+    context, namespace, pod, container, *command = arguments
     try:
         with Cluster(context or None) as cluster:
             return streams.attach_program(
-                cluster, Ref(POD, pod, namespace), container, words,
+                cluster, Ref(POD, pod, namespace), container, command,
                 given=0, wrote=_write, last=END,
             )  # fmt: skip
     except ClusterError as error:

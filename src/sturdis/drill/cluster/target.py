@@ -75,7 +75,7 @@ def find(choices: Choices) -> "Iterator[ClusterDrillTarget]":
     objects.require_single(spec)
     with connect(request, spec) as (cluster, deployed):
         target = ClusterDrillTarget(cluster, deployed, hooks, declare_off)
-        target.refuse_unmarked()
+        target.require_drill_labels()
         yield target
 
 
@@ -112,7 +112,7 @@ class ClusterDrillTarget:
         }
         return images.get(self.place.container, "")
 
-    def refuse_unmarked(self, scenario: Scenario | None = None) -> None:
+    def require_drill_labels(self, scenario: Scenario | None = None) -> None:
         """Check that the deployment exists, and that its namespace is marked for drills.
 
         If the fault affects the server's entire node, the node must be labeled too.
@@ -129,17 +129,17 @@ class ClusterDrillTarget:
 
     def lacking(self, scenario: Scenario) -> Sequence[str]:
         """Return the reasons why the drill cannot run here, if any. Changes nothing."""
-        if unfit := _unfit(scenario):
-            return [unfit]
+        if reason := _unfit(scenario):
+            return [reason]
         missing = scenarios.missing_abilities(scenario.needs, cluster_hooks.abilities(self.hooks))
-        if scenario.load is not None and not self._images():
+        if scenario.load is not None and not self._get_load_images():
             missing.append(
                 "no image for the load generator pods (set tools.image in the config file, or an "
                 "image in the --hooks file)"
             )
         if not missing:
             try:
-                self.refuse_unmarked(scenario)
+                self.require_drill_labels(scenario)
             except DrillError as error:
                 missing.append(f"{error.what}: {error.why}. {capitalized(error.do)}")
         return missing
@@ -162,47 +162,49 @@ class ClusterDrillTarget:
             AccessError: Authentication failed.
         """
         options = run.scenario.fault
-        make = fault or functools.partial(FAULTS[type(options)], options)
-        self.refuse_unmarked(run.scenario)
-        wanted = needed_rights(run.scenario, self.spec)
-        rights.refuse_unallowed(self.cluster.missing(wanted), self.cluster.commands)
+        make_fault = fault or functools.partial(FAULTS[type(options)], options)
+        self.require_drill_labels(run.scenario)
+        required = needed_rights(run.scenario, self.spec)
+        rights.refuse_unallowed(
+            self.cluster.find_missing_permissions(required), self.cluster.commands
+        )
         with (
             run_parts(run) as (journal, log, stack),
             ClusterTarget(self.cluster, self.spec, read_only=True) as server,
         ):
-            with server.explained(), Link(server.address):  # before any pod is made
+            with server.translate_errors(), Link(server.address):  # before any pod is made
                 address = server.address
-            node = self._server_node() if isinstance(options, NodeCrash) else None
-            images = self._images() if run.scenario.load else {}
+            node = self._get_server_node() if isinstance(options, NodeCrash) else None
+            images = self._get_load_images() if run.scenario.load else {}
             pods = stack.enter_context(
                 LoadPods(self.cluster, self.spec, images, journal, run.name[:NAME], away_from=node)
             )
             clock = PodsClock()
-            clock.ahead = pods.ahead() if images else 0
-            on = BrokenDeployment(
+            clock.ahead = pods.measure_clock_offset() if images else 0
+            under_test = BrokenDeployment(
                 self.cluster, self.spec, self.place, address, self.hooks, journal, clock.now,
                 pods, run.prefix, self.declare_off,
             )  # fmt: skip
             yield Stage(
                 run,
-                make(on),
+                make_fault(under_test),
                 lambda: address,
                 log,
                 functools.partial(self._start_loads, run, pods, stack),
                 clock,
-                still_allowed=functools.partial(self.refuse_unmarked, run.scenario),
+                still_allowed=functools.partial(self.require_drill_labels, run.scenario),
             )
 
-    def _server_node(self) -> str | None:
+    def _get_server_node(self) -> str | None:
         pod = kubernetes_pod.find_pod(self.cluster, self.place)
         node: str | None = pod["spec"].get("nodeName")
         return node
 
-    def _images(self) -> Mapping[str, str]:
+    def _get_load_images(self) -> Mapping[str, str]:
         """Return the container image of each load pod, by the language of its BullMQ client."""
         images = self.hooks.images
-        chosen = {"python": images.python or self.spec.tools.image or "", "node": images.node}
-        return {language: image for language, image in chosen.items() if image}
+        by_language = {"python": images.python or self.spec.tools.image or "", "node": images.node}
+        return {language: image for language, image in by_language.items() if image}
 
     def _start_loads(self, run: DrillRun, pods: LoadPods, stack: ExitStack) -> Sequence[PodLoad]:
         """Start the load generators, using the same host name as regular clients.
@@ -219,7 +221,7 @@ class ClusterDrillTarget:
         entry = Address(self.place.host, password=password)
         return [
             stack.enter_context(PodLoad(self.cluster, pods, plan))
-            for plan in run.load_plans(entry, tuple(pods.writers))
+            for plan in run.build_load_plans(entry, tuple(pods.languages))
         ]
 
 

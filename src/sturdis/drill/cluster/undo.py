@@ -72,13 +72,13 @@ def wait_until_back(cluster: Cluster, node: str, seconds: float) -> None:
 def _config_set(cluster: Cluster, step: steps.SetPodConfiguration) -> None:
     password = None
     if step.secret:
-        where = (step.secret, step.namespace, metadata.STURDIS_KEY)
-        password = pod.secret_password(cluster, *where)
+        secret_ref = (step.secret, step.namespace, metadata.STURDIS_KEY)
+        password = pod.secret_password(cluster, *secret_ref)
     user = STURDIS.name if password else None
     with PortForward(cluster, Ref(POD, step.pod, step.namespace), REDIS_PORT) as forward:
         address = Address("", username=user, password=password, path=forward.path)
-        with Link(address) as link:
-            reply = link.call("CONFIG", "SET", step.name, step.value)
+        with Link(address) as conn:
+            reply = conn.call("CONFIG", "SET", step.name, step.value)
     if isinstance(reply, ErrorReply):
         raise TargetError(
             "target.refused",
@@ -121,7 +121,7 @@ class LastInfo(AbstractContextManager["LastInfo"]):
         self._stopped.set()
         self._poller.join()
 
-    def last(self, seconds: float) -> tuple[int, Mapping[str, str]]:
+    def wait_for_final_info(self, seconds: float) -> tuple[int, Mapping[str, str]]:
         """Wait until the server is dead, and return the time and fields of its last INFO.
 
         Raises:
@@ -139,9 +139,9 @@ class LastInfo(AbstractContextManager["LastInfo"]):
 
     def _poll(self) -> None:
         try:
-            with Link(self._address) as link:
+            with Link(self._address) as conn:
                 while not self._stopped.is_set():
-                    info = text(link.call("INFO"))
+                    info = text(conn.call("INFO"))
                     self._last = self._now(), replies.parse(info)
                     self._polled.set()
         except SturdisError:

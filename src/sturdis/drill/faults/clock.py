@@ -35,54 +35,56 @@ class ClockStepFault(ShimFault):
     figures_from_zero = (
         "fsyncs_stopped_ahead", "fsyncs_stopped_back", "fsyncs_not_mended", "late_expiries",
     )  # fmt: skip
-    _ahead = 0.0
+    _clock_offset = 0.0
 
     def inject(self, number: int) -> Sequence[Event]:
         """Shift the server's clock."""
-        self._step(self.options.step if number % 2 else -self.options.step)
+        self._shift_clock(self.options.step if number % 2 else -self.options.step)
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Reset the server's clock."""
         del number, seconds
-        if self._ahead:
-            self._step(0.0)
+        if self._clock_offset:
+            self._shift_clock(0.0)
         return ()
 
-    def _step(self, ahead: float) -> None:
+    def _shift_clock(self, offset: float) -> None:
         """Set the clock offset, then record and repair its effects on the server."""
-        back = ahead < self._ahead
-        self.shim.set_clock(ahead)
-        self._ahead = ahead
+        is_backward = offset < self._clock_offset
+        self.shim.set_clock(offset)
+        self._clock_offset = offset
         self.counts["steps"] += 1
-        self.counts["unmet"] += abs(self._server_ahead() - ahead) > TOLERANCE
-        if not self._fsyncs(2):  # the first may have been due before the step
-            self.counts["fsyncs_stopped_back" if back else "fsyncs_stopped_ahead"] += 1
-            self._fsync_now()
-            self.counts["fsyncs_not_mended"] += not self._fsyncs(1)
-        self.counts["late_expiries"] += self._delete_late_checks()
+        self.counts["unmet"] += abs(self._measure_clock_offset() - offset) > TOLERANCE
+        if not self._wait_for_fsyncs(2):  # the first may have been due before the step
+            self.counts["fsyncs_stopped_back" if is_backward else "fsyncs_stopped_ahead"] += 1
+            self._force_fsync()
+            self.counts["fsyncs_not_mended"] += not self._wait_for_fsyncs(1)
+        self.counts["late_expiries"] += self._delete_stalled_check_keys()
 
-    def _server_ahead(self) -> float:
+    def _measure_clock_offset(self) -> float:
         """Return how many seconds the server's clock is ahead of this machine's."""
         reply = self.rig.call("TIME")
         seconds = reply[0] if isinstance(reply, tuple) else None
         return int(seconds) - time.time() if isinstance(seconds, bytes) else math.inf
 
-    def _fsyncs(self, number: int) -> bool:
+    def _wait_for_fsyncs(self, number: int) -> bool:
         """Return whether the server completes `number` more fsyncs within `FSYNC_WITHIN`."""
-        wanted = self.shim.count(SwitchWord.COMPLETED) + number
-        return wait_for(lambda: self.shim.count(SwitchWord.COMPLETED) >= wanted, FSYNC_WITHIN)
+        target_count = self.shim.count(SwitchWord.COMPLETED) + number
+        return wait_for(lambda: self.shim.count(SwitchWord.COMPLETED) >= target_count, FSYNC_WITHIN)
 
-    def _fsync_now(self) -> None:
+    def _force_fsync(self) -> None:
         """Force one immediate fsync, after which the server schedules fsyncs by its new clock."""
-        with Link(self.rig.address) as link:
-            link.call("CONFIG", "SET", "appendfsync", "always")
-            link.call("SET", "sturdis:drill:clock", 1, "PX", 1)
-            link.call("CONFIG", "SET", "appendfsync", "everysec")
+        with Link(self.rig.address) as conn:
+            conn.call("CONFIG", "SET", "appendfsync", "always")
+            conn.call("SET", "sturdis:drill:clock", 1, "PX", 1)
+            conn.call("CONFIG", "SET", "appendfsync", "everysec")
 
-    def _delete_late_checks(self) -> int:
+    def _delete_stalled_check_keys(self) -> int:
         """Delete `stalled-check` keys that would keep BullMQ from looking for stalled jobs."""
-        with Link(self.rig.address) as link:
-            batches = list(client.steps(link, "MATCH", "*:stalled-check"))
-            late = [key for keys in batches for key in keys if count(link.call("PTTL", key)) > LATE]
-            return sum(link.call("DEL", key) == 1 for key in late)
+        with Link(self.rig.address) as conn:
+            batches = list(client.steps(conn, "MATCH", "*:stalled-check"))
+            stale_keys = [
+                key for keys in batches for key in keys if count(conn.call("PTTL", key)) > LATE
+            ]
+            return sum(conn.call("DEL", key) == 1 for key in stale_keys)

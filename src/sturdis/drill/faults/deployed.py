@@ -35,31 +35,33 @@ class Deployed:
         spec = workshop.folder / "sturdis.yaml"
         spec.write_text("topology: sentinel\n")
         options = {"--spec": spec, "--data": self.data, "--server": workshop.program}
-        words = [str(word) for option in options.items() for word in option]
-        free = ["--port", "0", "--metrics-port", "0", "--json"]
+        args = [str(arg) for option in options.items() for arg in option]
+        port_args = ["--port", "0", "--metrics-port", "0", "--json"]
         # Keeps it out of the user's registry of running servers.
-        hidden = ["env", f"XDG_STATE_HOME={workshop.folder}"]
-        self._up = workshop.start([*hidden, *RUN_MODULE, "sturdis", "up", *words, *free], "up")
+        env_prefix = ["env", f"XDG_STATE_HOME={workshop.folder}"]
+        self._process = workshop.start(
+            [*env_prefix, *RUN_MODULE, "sturdis", "up", *args, *port_args], "up"
+        )
         log = workshop.folder / "up/process.log"
         require(lambda: b'"ready"' in log.read_bytes(), WITHIN, "the local server to start")
-        parts = files.read_value(self.data / layout.RECORD, Parts)
-        assert parts is not None  # noqa: S101  written before the servers started
+        group_layout = files.read_value(self.data / layout.RECORD, Parts)
+        assert group_layout is not None  # noqa: S101  written before the servers started
         password = (self.data / layout.PASSWORD).read_text().strip()
         loopback = Address(ports.LOOPBACK, password=password)
-        self.servers = [replace(loopback, port=port) for port in parts.servers]
-        self.sentinels = [replace(loopback, port=peer.port) for peer in parts.sentinels]
-        workshop.stack.callback(self._end)
-        self._links = SentinelLinks(parts.master_name, self.sentinels)
+        self.servers = [replace(loopback, port=port) for port in group_layout.servers]
+        self.sentinels = [replace(loopback, port=peer.port) for peer in group_layout.sentinels]
+        workshop.stack.callback(self._shutdown)
+        self._links = SentinelLinks(group_layout.master_name, self.sentinels)
         workshop.stack.callback(self._links.close)
         self.named = Sentinels(
-            parts.master_name, tuple(loopback.without_login() for loopback in self.sentinels)
+            group_layout.master_name, tuple(loopback.without_login() for loopback in self.sentinels)
         )
         """The master name and sentinel addresses that clients are configured with."""
 
     def call(self, address: Address, *words: str | int) -> str:
         """Send a command and return the reply as text."""
-        with Link(address) as link:
-            return replies.text(link.call(*words))
+        with Link(address) as conn:
+            return replies.text(conn.call(*words))
 
     def info(self, address: Address, section: str) -> dict[str, str]:
         """Return the fields of a section of INFO."""
@@ -70,7 +72,7 @@ class Deployed:
         host, port = self._links.master() or ("", 0)
         return replace(self.servers[0], host=host, port=port)
 
-    def is_whole(self) -> bool:
+    def is_fully_synced(self) -> bool:
         """Return whether every replica is in sync with the master and eligible for promotion."""
         try:
             infos = [self.info(address, "replication") for address in self.servers]
@@ -86,13 +88,13 @@ class Deployed:
         for info in infos:
             os.kill(int(info["process_id"]), signal.SIGKILL)
 
-    def _end(self) -> None:
+    def _shutdown(self) -> None:
         """Kill the `sturdis up` process, and then any surviving server.
 
         Servers normally stop with `up`, but one that is writing its first AOF ignores SIGTERM.
         """
-        self._up.kill()
-        self._up.wait()
+        self._process.kill()
+        self._process.wait()
         for address in (*self.servers, *self.sentinels):
             with suppress(SturdisError, ProcessLookupError):
                 self.kill(address)

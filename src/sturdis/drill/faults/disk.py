@@ -68,7 +68,7 @@ MIB = 1 << 20
 class ShimFault(RigFault):
     """A fault that needs the LD_PRELOAD shim, which intercepts the server's system calls."""
 
-    _longest = 0.0
+    _max_fsync_seconds = 0.0
 
     @staticmethod
     def plan(options: Any, plan: RigPlan) -> RigPlan:
@@ -89,8 +89,8 @@ class ShimFault(RigFault):
 
     def longest_fsync(self) -> float:
         """Return the longest fsync duration in seconds, including any fsync in progress."""
-        self._longest = max(self._longest, self.shim.longest_fsync())
-        return self._longest
+        self._max_fsync_seconds = max(self._max_fsync_seconds, self.shim.longest_fsync())
+        return self._max_fsync_seconds
 
     def figures(self) -> Figures:
         """Return the counts and the longest fsync."""
@@ -110,12 +110,12 @@ class PowerCutFault(ShimFault):
     def inject(self, number: int) -> Sequence[Event]:
         """Cut the power."""
         in_rewrite = self.options.moment is Moment.REWRITE
-        begun = self._begin_a_rewrite() if in_rewrite else self._wait_after_an_fsync()
+        has_started = self._start_slow_rewrite() if in_rewrite else self._wait_between_fsyncs()
         killed = self.kill(number)
         longest = self.longest_fsync()
-        synced = self._last_synced()
+        synced = self._get_last_fsync_time()
         loss = power_cut.cut(self.rig.data, self.shim, self.dice)
-        self.counts["unmet"] += not (begun and loss.at_stake)
+        self.counts["unmet"] += not (has_started and loss.at_stake)
         self.counts["lost_bytes"] += loss.lost
         self.counts["unsynced_bytes"] += loss.unsynced
         cut = PowerCut(
@@ -126,33 +126,35 @@ class PowerCutFault(ShimFault):
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Start the server, repairing the data first if the AOF guard refuses it."""
-        self.shim.slow_down(0, 0, 0)
-        return self.start_repaired(number, seconds)
+        self.shim.set_fsync_delay(0, 0, 0)
+        return self.start_with_repair(number, seconds)
 
-    def _wait_after_an_fsync(self) -> bool:
+    def _wait_between_fsyncs(self) -> bool:
         """Wait for an fsync, then for a random delay so that new jobs are not yet synced."""
         before = self.shim.count(SwitchWord.COMPLETED)
         wait_for(lambda: self.shim.count(SwitchWord.COMPLETED) > before, FSYNC_WITHIN)
         CLOCK.wait(self.dice.uniform(*SINCE_FSYNC))
         return True
 
-    def _begin_a_rewrite(self) -> bool:
+    def _start_slow_rewrite(self) -> bool:
         """Begin a rewrite on a slow disk; return whether it began.
 
         Returns while the previous incremental AOF is still being fsynced.
         """
-        before = self.rig.increment()
-        self.shim.slow_down(*FSYNC_IN_REWRITE, self.dice.getrandbits(60))
+        before = self.rig.find_last_incremental_aof()
+        self.shim.set_fsync_delay(*FSYNC_IN_REWRITE, self.dice.getrandbits(60))
         self.rig.call("BGREWRITEAOF")
-        begun = wait_for(lambda: self.rig.increment() != before, DELAYED_WITHIN)
+        has_started = wait_for(
+            lambda: self.rig.find_last_incremental_aof() != before, DELAYED_WITHIN
+        )
         CLOCK.wait(self.dice.uniform(0, FSYNC_IN_REWRITE[1]))
-        return begun
+        return has_started
 
-    def _last_synced(self) -> int | None:
+    def _get_last_fsync_time(self) -> int | None:
         """Return the start time of the last completed AOF fsync, in Unix milliseconds."""
-        records = self.shim.covered().values()
-        began = [record.began for record in records if record.increment and record.began]
-        return int(max(began) * 1000) if began else None
+        records = self.shim.read_fsync_records().values()
+        start_times = [record.began for record in records if record.increment and record.began]
+        return int(max(start_times) * 1000) if start_times else None
 
 
 class SlowFsyncFault(ShimFault):
@@ -166,29 +168,29 @@ class SlowFsyncFault(ShimFault):
 
     def inject(self, number: int) -> Sequence[Event]:
         """Kill the server during an fsync."""
-        require(self._has_delayed, DELAYED_WITHIN, "an fsync that delays a write")
+        require(self._has_delayed_fsync, DELAYED_WITHIN, "an fsync that delays a write")
         CLOCK.wait(self.dice.uniform(*HELD_BACK))
-        require(self.shim.under_way, DELAYED_WITHIN, "an fsync")
+        require(self.shim.is_fsync_in_progress, DELAYED_WITHIN, "an fsync")
         killed = self.kill(number)
-        under_way = self.shim.under_way()  # killed during the fsync
+        in_progress = self.shim.is_fsync_in_progress()  # killed during the fsync
         self.longest_fsync()
         self.counts["delayed_fsyncs"] += killed.delayed_fsyncs or 0
-        self.counts["unmet"] += not (under_way or killed.fsync_pending)
+        self.counts["unmet"] += not (in_progress or killed.fsync_pending)
         return (killed,)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Start the server with fast fsyncs, then slow them down again."""
         if not self.down:
             return ()
-        self.shim.slow_down(0, 0, 0)
+        self.shim.set_fsync_delay(0, 0, 0)
         events = super().undo(number, seconds)
         self._slow_down()
         return events
 
     def _slow_down(self) -> None:
-        self.shim.slow_down(self.options.least, self.options.most, self.dice.getrandbits(60))
+        self.shim.set_fsync_delay(self.options.least, self.options.most, self.dice.getrandbits(60))
 
-    def _has_delayed(self) -> bool:
+    def _has_delayed_fsync(self) -> bool:
         return self.rig.info().get("aof_delayed_fsync", "0") != "0"
 
 
@@ -201,46 +203,46 @@ class FailedFsyncFault(ShimFault):
     """
 
     options: fault_options.FailedFsync
-    _longest_heal = 0.0
+    _max_recovery_seconds = 0.0
     _failing = False
 
     def inject(self, number: int) -> Sequence[Event]:
         """Fail the next `options.errors` fsyncs in odd rounds, or a single one in even rounds."""
-        self.shim.fail(self.options.errors if number % 2 else 1)
+        self.shim.fail_next_fsyncs(self.options.errors if number % 2 else 1)
         self._failing = True
-        self.counts["unmet"] += not wait_for(self.refuses_writes, REFUSED_WITHIN)
+        self.counts["unmet"] += not wait_for(self.is_rejecting_writes, REFUSED_WITHIN)
         wait_for(lambda: not self.shim.count(SwitchWord.FAILURES), FSYNC_WITHIN)
-        self.counts["reads_refused"] += self.refuses_reads()
+        self.counts["reads_refused"] += self.is_rejecting_reads()
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Stop failing fsyncs, wait for recovery, then kill the server to check for data loss."""
         if not self._failing:
             return super().undo(number, seconds)
-        self.shim.fail(0)
+        self.shim.fail_next_fsyncs(0)
         self._failing = False
-        began = time.monotonic()
-        self.counts[f"healed_by_{self._heal()}"] += 1
-        self._longest_heal = max(self._longest_heal, time.monotonic() - began)
+        started_at = time.monotonic()
+        self.counts[f"healed_by_{self._recover_writes()}"] += 1
+        self._max_recovery_seconds = max(self._max_recovery_seconds, time.monotonic() - started_at)
         return (self.kill(number), *super().undo(number, seconds))
 
     def figures(self) -> Figures:
         """Return the counters, and the longest time in seconds until writes succeeded again."""
-        return {**super().figures(), "longest_heal": self._longest_heal}
+        return {**super().figures(), "longest_heal": self._max_recovery_seconds}
 
-    def _heal(self) -> str:
+    def _recover_writes(self) -> str:
         """Wait for writes to recover or repair them like `doctor --heal`, and return the method.
 
         Raises:
             DrillError: `drill.not_served`: nothing did.
         """
-        if wait_for(lambda: not self.refuses_writes(), RECOVERS_WITHIN):
+        if wait_for(lambda: not self.is_rejecting_writes(), RECOVERS_WITHIN):
             return "itself"
-        rewrite = self.rig.as_healed().rewrite()
-        if not self.refuses_writes():
+        rewrite = self.rig.to_heal_target().rewrite()
+        if not self.is_rejecting_writes():
             return "rewrite"
-        toggle = self.rig.as_healed().toggle(HEALED_WITHIN)
-        if not self.refuses_writes():
+        toggle = self.rig.to_heal_target().toggle_aof(HEALED_WITHIN)
+        if not self.is_rejecting_writes():
             return "toggle"
         why = f"rewrite: {rewrite or 'done'}; toggle: {toggle or 'done'}"
         raise not_served(why, "the server still rejected writes after a failed fsync")
@@ -264,27 +266,27 @@ class SmallDiskFault(RigFault):
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Free the disk and start the server, repairing the data if the AOF guard refuses it."""
         self.free()
-        return self.start_repaired(number, seconds)
+        return self.start_with_repair(number, seconds)
 
     def fill(self, room: int = 0) -> None:
         """Fill the disk, leaving `room` bytes free."""
         self._write_until_full(CHUNK)
         if room:
-            os.truncate(self._filler, max(0, self._filler.stat().st_size - room))
+            os.truncate(self._filler_path, max(0, self._filler_path.stat().st_size - room))
         else:
             self._write_until_full(PAGE)
 
     def free(self) -> None:
         """Delete the filler file."""
-        self._filler.unlink(missing_ok=True)
+        self._filler_path.unlink(missing_ok=True)
 
     def _write_until_full(self, size: int) -> None:
-        with contextlib.suppress(OSError), self._filler.open("ab", buffering=0) as file:
+        with contextlib.suppress(OSError), self._filler_path.open("ab", buffering=0) as file:
             while True:
                 file.write(bytes(size))
 
     @property
-    def _filler(self) -> Path:
+    def _filler_path(self) -> Path:
         return self.rig.data / "filler"
 
 
@@ -298,37 +300,42 @@ class DiskFullFault(SmallDiskFault):
 
     options: fault_options.DiskFull
     figures_from_zero = ("repaired", "unhealed", "reads_refused")
-    _longest_heal = 0.0
-    _most_unwritten = 0
+    _max_recovery_seconds = 0.0
+    _max_unwritten_jobs = 0
 
     def prepare(self) -> None:
         """Rewrite the AOF once, as a long-running server would have done."""
-        self.rig.as_healed().rewrite()
+        self.rig.to_heal_target().rewrite()
 
     def inject(self, number: int) -> Sequence[Event]:
         """Fill the disk, free it, fill it again, and kill the server."""
-        self._expose_to_a_full_disk()
+        self._fill_disk_and_wait()
         self.free()
-        began = time.monotonic()
-        self.counts["unhealed"] += not wait_for(lambda: not self.refuses_writes(), FREED_WITHIN)
-        self._longest_heal = max(self._longest_heal, time.monotonic() - began)
+        started_at = time.monotonic()
+        self.counts["unhealed"] += not wait_for(
+            lambda: not self.is_rejecting_writes(), FREED_WITHIN
+        )
+        self._max_recovery_seconds = max(self._max_recovery_seconds, time.monotonic() - started_at)
         CLOCK.wait(EXPOSURE)
-        self._expose_to_a_full_disk()
+        self._fill_disk_and_wait()
         in_memory, buffer = jobs_held(self.rig), int(self.rig.info().get("aof_buffer_length", 0))
         killed = self.kill(number)
         unwritten = tuple(sorted(in_memory - jobs_written(self.rig)))
-        self._most_unwritten = max(self._most_unwritten, len(unwritten))
+        self._max_unwritten_jobs = max(self._max_unwritten_jobs, len(unwritten))
         return (killed, Destroyed(killed.at, number, buffer, unwritten))
 
     def figures(self) -> Figures:
         """Return the counters, the longest recovery time and the peak count of unwritten jobs."""
-        more = {"longest_heal": self._longest_heal, "most_unwritten": self._most_unwritten}
-        return {**super().figures(), **more}
+        extra_metrics = {
+            "longest_heal": self._max_recovery_seconds,
+            "most_unwritten": self._max_unwritten_jobs,
+        }
+        return {**super().figures(), **extra_metrics}
 
-    def _expose_to_a_full_disk(self) -> None:
+    def _fill_disk_and_wait(self) -> None:
         self.fill()
-        self.counts["unmet"] += not wait_for(self.refuses_writes, REFUSED_WITHIN)
-        self.counts["reads_refused"] += self.refuses_reads()
+        self.counts["unmet"] += not wait_for(self.is_rejecting_writes, REFUSED_WITHIN)
+        self.counts["reads_refused"] += self.is_rejecting_reads()
         CLOCK.wait(EXPOSURE)
 
 
@@ -350,11 +357,11 @@ class DiskFullRewriteFault(SmallDiskFault):
         """Fill the disk until only half an AOF base fits, start a rewrite, and kill the server."""
         self.fill(self.options.ballast * MIB // 2)
         self.rig.call("BGREWRITEAOF")
-        self.counts["unmet"] += not wait_for(self._has_failed, REWRITTEN_WITHIN)
-        self.counts["reads_refused"] += self.refuses_reads()
+        self.counts["unmet"] += not wait_for(self._has_rewrite_failed, REWRITTEN_WITHIN)
+        self.counts["reads_refused"] += self.is_rejecting_reads()
         self.counts["temporary_files"] += len(temporary_files(self.rig.data))
-        wait_for(lambda: not self.refuses_writes(), FREED_WITHIN)
-        self.counts["writes_refused"] += self.refuses_writes()
+        wait_for(lambda: not self.is_rejecting_writes(), FREED_WITHIN)
+        self.counts["writes_refused"] += self.is_rejecting_writes()
         return (self.kill(number),)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
@@ -363,10 +370,10 @@ class DiskFullRewriteFault(SmallDiskFault):
         events = super().undo(number, seconds)
         if was_down:
             self.counts["temporary_files_left"] += len(temporary_files(self.rig.data))
-            self.counts["rewrites_refused"] += bool(self.rig.as_healed().rewrite())
+            self.counts["rewrites_refused"] += bool(self.rig.to_heal_target().rewrite())
         return events
 
-    def _has_failed(self) -> bool:
+    def _has_rewrite_failed(self) -> bool:
         info = self.rig.info()
         ended = info.get("aof_rewrite_in_progress") == "0"
         return ended and info.get("aof_last_bgrewrite_status") == "err"
@@ -379,9 +386,9 @@ def jobs_held(rig: Rig) -> set[str]:
         TargetError: The server does not answer.
     """
     job_uuids: set[str] = set()
-    with Link(rig.address) as link:
-        for keys in client.steps(link, "TYPE", "hash"):
-            for data in link.call_all([("HGET", key, "data") for key in keys]):
+    with Link(rig.address) as conn:
+        for keys in client.steps(conn, "TYPE", "hash"):
+            for data in conn.call_all([("HGET", key, "data") for key in keys]):
                 uuids = JOB_UUID.findall(data) if isinstance(data, bytes) else ()
                 job_uuids.update(uuid.decode() for uuid in uuids)
     return job_uuids

@@ -48,9 +48,9 @@ class FailoverFault(RigFault):
     options: fault_options.Failover
     figures_from_zero = ("failovers",)
     deployed: Deployed
-    _former: Address
+    _old_master: Address
     """The master that was most recently killed or frozen."""
-    _failed: Killed | None = None
+    _pending_kill: Killed | None = None
     """The kill event with all recently added jobs, or None if no failover is pending."""
     _step: int | None = None
     """The undo journal's step that resumes a frozen master."""
@@ -67,15 +67,15 @@ class FailoverFault(RigFault):
     def prepare(self) -> None:
         """Start the deployment."""
         folder = self.rig.data.parent / "several"
-        program = self.rig.server.path
-        self.deployed = Deployed(Workshop(program, folder, self.rig.journal, self._stack))
+        binary = self.rig.server.path
+        self.deployed = Deployed(Workshop(binary, folder, self.rig.journal, self._stack))
         self.sentinels = self.deployed.named
 
     def inject(self, number: int) -> Sequence[Event]:
         """Kill or freeze the master."""
-        self._former = self.address
-        pid = int(self.deployed.info(self._former, "server")["process_id"])
-        at = CLOCK.now()
+        self._old_master = self.address
+        pid = int(self.deployed.info(self._old_master, "server")["process_id"])
+        killed_at = CLOCK.now()
         if self.options.frozen:
             self._step = self.rig.journal.note(ResumeProcess(pid, journal.started(pid)))
         is_frozen = self.options.frozen or self.options.files != "whole"
@@ -83,32 +83,32 @@ class FailoverFault(RigFault):
             os.kill(pid, signal.SIGSTOP if is_frozen else signal.SIGKILL)
         if self.options.files != "whole":
             self._stop_all(pid)
-        added = tuple(self._jobs_added_since(at - RECENT))
-        self._failed = Killed(
-            at, number, pid, None, None, added, answered_at=at, most_lag=WINDOW
+        recent_jobs = tuple(self._jobs_added_since(killed_at - RECENT))
+        self._pending_kill = Killed(
+            killed_at, number, pid, None, None, recent_jobs, answered_at=killed_at, most_lag=WINDOW
         )  # fmt: skip
         return ()
 
     def _stop_all(self, pid: int) -> None:
         """Damage the frozen master's AOF, kill the replicas, and then kill the master."""
         try:
-            number = [server.port for server in self.deployed.servers].index(self._former.port)
+            number = [server.port for server in self.deployed.servers].index(self._old_master.port)
             aof_folder = layout.server_folder(self.deployed.data, number) / guard.FOLDER
             if self.options.files == "wiped":
                 shutil.rmtree(aof_folder)
             for increment in aof_folder.glob("*.incr.aof"):
                 os.truncate(increment, increment.stat().st_size // 2)
             self.deployed.kill(
-                *(server for server in self.deployed.servers if server != self._former)
+                *(server for server in self.deployed.servers if server != self._old_master)
             )
         finally:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
-    def _is_replaced(self) -> bool:
+    def _is_replica_promoted(self) -> bool:
         """Return whether a replica has been promoted, even if no sentinel says so yet."""
         with suppress(SturdisError):
-            others = (server for server in self.deployed.servers if server != self._former)
+            others = (server for server in self.deployed.servers if server != self._old_master)
             return any(
                 self.deployed.info(server, "replication")["role"] == "master" for server in others
             )
@@ -117,7 +117,7 @@ class FailoverFault(RigFault):
     def _has_successor(self) -> bool:
         """Return whether the sentinels report a new master that is responding."""
         master = self.address
-        if master.port in (0, self._former.port):
+        if master.port in (0, self._old_master.port):
             return False
         with suppress(SturdisError):
             return bool(self.deployed.info(master, "server"))
@@ -132,26 +132,26 @@ class FailoverFault(RigFault):
         Raises:
             DrillError: `drill.not_served`: that takes longer than `seconds`.
         """
-        if self._failed is None:
+        if self._pending_kill is None:
             return ()
-        failed, self._failed = self._failed, None
+        kill_event, self._pending_kill = self._pending_kill, None
         if self.options.thaws:
-            require(self._is_replaced, seconds, "a replica to be promoted")
-            if journal.started(failed.pid):
+            require(self._is_replica_promoted, seconds, "a replica to be promoted")
+            if journal.started(kill_event.pid):
                 with suppress(ProcessLookupError):
-                    os.kill(failed.pid, signal.SIGCONT)
+                    os.kill(kill_event.pid, signal.SIGCONT)
         require(self._has_successor, seconds, "a replica to take over")
         master = self.address
         pid = int(self.deployed.info(master, "server")["process_id"])
-        served = Served(CLOCK.now(), number, pid)
+        recovery_event = Served(CLOCK.now(), number, pid)
         present = jobs_in(self.deployed.call(master, "EVAL", JOBS, 0).encode())
-        missing = tuple(sorted(set(failed.unwritten).difference(present)))
-        require(lambda: not journal.started(failed.pid), seconds, "the former master to exit")
+        missing = tuple(sorted(set(kill_event.unwritten).difference(present)))
+        require(lambda: not journal.started(kill_event.pid), seconds, "the former master to exit")
         if self._step is not None:
-            self.rig.journal.undone(self._step)
-        require(self.deployed.is_whole, seconds, "the former master to resync")
+            self.rig.journal.mark_undone(self._step)
+        require(self.deployed.is_fully_synced, seconds, "the former master to resync")
         self.counts["failovers"] += 1
-        return structs.replace(failed, unwritten=missing, files_read=True), served
+        return structs.replace(kill_event, unwritten=missing, files_read=True), recovery_event
 
     def close(self) -> None:
         """Stop the deployment."""

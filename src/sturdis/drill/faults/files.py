@@ -35,7 +35,7 @@ class DamageFault(RigFault):
         """Kill the server, and damage its last incremental AOF."""
         killed = self.rig.kill(number)
         self.down = True
-        increment = self.rig.increment()
+        increment = self.rig.find_last_incremental_aof()
         return (killed, *self.damage(number, increment, increment.read_bytes()))
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
@@ -52,13 +52,15 @@ class TornFault(DamageFault):
 
     figures_from_zero: ClassVar[Sequence[str]] = ("left_torn", "bytes_behind_the_last_unit")
     _increment: Path | None = None
-    _whole = b""
+    _intact_prefix = b""
 
-    def tear(self, number: int, increment: Path, before: bytes, left: bytes) -> Sequence[Event]:
+    def write_torn_file(
+        self, number: int, increment: Path, before: bytes, left: bytes
+    ) -> Sequence[Event]:
         """Replace the file's content `before` with `left`, and return events for any lost data."""
         increment.write_bytes(left)
         end = last_unit_end(left)
-        self._increment, self._whole = increment, left[:end]
+        self._increment, self._intact_prefix = increment, left[:end]
         self.counts["bytes_behind_the_last_unit"] += len(left) - end
         if before == left[:end]:
             return ()
@@ -77,15 +79,19 @@ class TornFault(DamageFault):
 
     def _is_repaired(self, increment: Path) -> bool:
         """Return whether the file is intact. Reads twice, as a write may be in progress."""
-        if self._is_whole(increment.read_bytes()):
+        if self._is_intact(increment.read_bytes()):
             return True
         self.rig.call("PING")
-        return self._is_whole(increment.read_bytes())
+        return self._is_intact(increment.read_bytes())
 
-    def _is_whole(self, content: bytes) -> bool:
-        scanned = scan([content])
-        nothing_left = scanned.safe_end > len(self._whole) or not scanned.excess
-        return content.startswith(self._whole) and nothing_left and scanned.tail is not Tail.CORRUPT
+    def _is_intact(self, content: bytes) -> bool:
+        result = scan([content])
+        tail_removed = result.safe_end > len(self._intact_prefix) or not result.tail_size
+        return (
+            content.startswith(self._intact_prefix)
+            and tail_removed
+            and result.tail is not Tail.CORRUPT
+        )
 
 
 class TornTailFault(TornFault):
@@ -100,7 +106,7 @@ class TornTailFault(TornFault):
         for _try in range(TRIES if content else 0):
             truncated = content[: self.dice.randrange(lowest, len(content))]
             if last_unit_end(truncated) < len(truncated):
-                return self.tear(number, increment, content, truncated)
+                return self.write_torn_file(number, increment, content, truncated)
         self.counts["unmet"] += 1
         return ()
 
@@ -113,11 +119,13 @@ class NulTailFault(TornFault):
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
         """Put zero bytes at the end of the file; return events for any data that they overwrite."""
-        over = self.dice.choice((0, self.dice.randint(1, self.options.over)))
+        overwrite_bytes = self.dice.choice((0, self.dice.randint(1, self.options.over)))
         zeros = self.dice.randint(1, self.options.most)
-        intact = content[: max(0, len(content) - over)]
-        self.counts["overwritten"] += over > 0
-        return self.tear(number, increment, content, intact + bytes(over + zeros))
+        intact = content[: max(0, len(content) - overwrite_bytes)]
+        self.counts["overwritten"] += overwrite_bytes > 0
+        return self.write_torn_file(
+            number, increment, content, intact + bytes(overwrite_bytes + zeros)
+        )
 
 
 SNAPSHOT = "dump.rdb"
@@ -167,7 +175,7 @@ class BitFlipFault(DamageFault):
     options: fault_options.BitFlip
     figures_from_zero = ("untold", "repaired", "cut_whole_units", "unmet")
     _layout = Layout((), ())
-    _hit = Span(0, 0)
+    _damaged_span = Span(0, 0)
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
         """Flip a bit, which destroys the command or transaction that contains it."""
@@ -175,15 +183,17 @@ class BitFlipFault(DamageFault):
         start = max(0, len(content) - self.options.among)
         # Servers skip line ends without checking them.
         frame = [
-            offset for offset in self._layout.frame_bytes(start) if content[offset] not in b"\r\n"
+            offset
+            for offset in self._layout.get_framing_offsets(start)
+            if content[offset] not in b"\r\n"
         ]
         if not frame:
             self.counts["unmet"] += 1
             return ()
         offset = self.dice.choice(frame)
-        self._hit = self._layout.unit_at(offset) or Span(offset, len(content))
+        self._damaged_span = self._layout.unit_at(offset) or Span(offset, len(content))
         increment.write_bytes(flipped(content, offset * 8 + self.dice.randrange(8)))
-        return (destroyed(number, content[self._hit.start : self._hit.end]),)
+        return (destroyed(number, content[self._damaged_span.start : self._damaged_span.end]),)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Start the server, repairing the data and retrying if it is rejected as corrupt."""
@@ -195,14 +205,16 @@ class BitFlipFault(DamageFault):
         except (DataError, DrillError) as error:
             if not is_about_damage(error):
                 raise
-            self.rig.end_all()
+            self.rig.kill_process_group()
             self.down = True
             self.repair(number)
             return super().undo(number, seconds)
         cuts = [result.cut for result in self.rig.guarded[before:] if result.cut]
         self.counts["untold"] += not cuts
         for cut in cuts:
-            self.counts["cut_whole_units"] += others_cut(self._layout, self._hit, cut.offset)
+            self.counts["cut_whole_units"] += others_cut(
+                self._layout, self._damaged_span, cut.offset
+            )
         return events
 
 
@@ -233,45 +245,45 @@ class BitFlipsFault(CopiesFault):
     figures_from_zero = (
         "flips", TOLD, HARMLESS, WRONG, "frame_flips", "untold_in_frame", "unflipped_alike",
     )  # fmt: skip
-    _truth: Mapping[bytes, bytes]
+    _expected_digests: Mapping[bytes, bytes]
 
     def prepare(self) -> None:
         """Generate an AOF with BullMQ, and record the digests of its undamaged data."""
         super().prepare()
-        whole = Trial(self.written, self.written.increment, self.home, guarded=True)
-        with whole, whole.started() as server:
-            self._truth = _digests(server)
+        baseline = Trial(self.written, self.written.increment, self.home, guarded=True)
+        with baseline, baseline.run_server() as server:
+            self._expected_digests = _digests(server)
 
     def inject(self, number: int) -> Sequence[Event]:
         """Flip up to `options.trials` random bits, each in a separate copy of the AOF."""
         del number
         content = self.written.increment
         bits = range(len(content) * 8)
-        fates: dict[int, str] = {}
+        outcomes: dict[int, str] = {}
 
         def flip(bit: int) -> bool:
-            fates[bit] = self._fate(flipped(content, bit))
+            outcomes[bit] = self._classify_outcome(flipped(content, bit))
             return True
 
         trials.failed(self.dice.sample(bits, min(self.options.trials, len(bits))), flip)
-        self.counts["unflipped_alike"] += self._fate(content) == HARMLESS
-        self.counts["flips"] += len(fates)
-        frame = set(layout(content).frame_bytes(0))
-        in_frame = Counter(fate for bit, fate in fates.items() if bit // 8 in frame)
-        self.counts["frame_flips"] += in_frame.total()
-        self.counts["untold_in_frame"] += in_frame[WRONG]
-        for fate in (TOLD, HARMLESS, WRONG):
-            self.counts[fate] += list(fates.values()).count(fate)
+        self.counts["unflipped_alike"] += self._classify_outcome(content) == HARMLESS
+        self.counts["flips"] += len(outcomes)
+        frame = set(layout(content).get_framing_offsets(0))
+        frame_outcomes = Counter(outcome for bit, outcome in outcomes.items() if bit // 8 in frame)
+        self.counts["frame_flips"] += frame_outcomes.total()
+        self.counts["untold_in_frame"] += frame_outcomes[WRONG]
+        for outcome in (TOLD, HARMLESS, WRONG):
+            self.counts[outcome] += list(outcomes.values()).count(outcome)
         return ()
 
-    def _fate(self, content: bytes) -> str:
+    def _classify_outcome(self, content: bytes) -> str:
         guarded = self.rig.plan.guarded
         with Trial(self.written, content, self.home, guarded=guarded) as trial:
             try:
-                with trial.started() as server:
+                with trial.run_server() as server:
                     if trial.increment.stat().st_size < len(content):
                         return TOLD
-                    return HARMLESS if _digests(server) == self._truth else WRONG
+                    return HARMLESS if _digests(server) == self._expected_digests else WRONG
             except (DataError, DrillError) as error:
                 if is_about_damage(error):
                     return TOLD
@@ -280,14 +292,14 @@ class BitFlipsFault(CopiesFault):
 
 def _digests(server: TrialServer) -> Mapping[bytes, bytes]:
     """Map each key without a TTL to a digest of its value."""
-    with Link(server.address) as link:
-        keys = strings(link.call("KEYS", "*"))
-        ttls = link.call_all([("PTTL", key) for key in keys])
-        lasting = [key for key, ttl in zip(keys, ttls, strict=True) if ttl == -1]
-        digests = link.call_all([("DEBUG", "DIGEST-VALUE", key) for key in lasting])
+    with Link(server.address) as conn:
+        keys = strings(conn.call("KEYS", "*"))
+        ttls = conn.call_all([("PTTL", key) for key in keys])
+        persistent_keys = [key for key, ttl in zip(keys, ttls, strict=True) if ttl == -1]
+        digests = conn.call_all([("DEBUG", "DIGEST-VALUE", key) for key in persistent_keys])
     return {
         key: digest[0]
-        for key, digest in zip(lasting, digests, strict=True)
+        for key, digest in zip(persistent_keys, digests, strict=True)
         if isinstance(digest, tuple) and isinstance(digest[0], bytes)
     }
 
@@ -311,13 +323,13 @@ def keeps_later_writes(trial: Trial) -> bool:
     """
     with trial:
         try:
-            with trial.started() as first:
+            with trial.run_server() as first:
                 half_done = first.call("GET", "half") is not None
                 first.call("SET", "plain", "v")
-            with trial.started() as second:
+            with trial.run_server() as second:
                 plain = second.call("GET", "plain")
                 second.call("EVAL", LATER, 0)
-            with trial.started() as third:
+            with trial.run_server() as third:
                 values = [plain, *(third.call("GET", name) for name in ("plain", "lua", "n"))]
                 return not half_done and values == [b"v", b"v", b"v", b"1"]
         except SturdisError:
@@ -334,19 +346,21 @@ class TornMultiFault(CopiesFault):
         """Truncate a copy at each offset of the last transaction; also pad some with zero bytes."""
         del number
         cuts = inside(self.written)
-        with_nuls = cuts[:: self.options.every]
-        self.counts["cuts_with_nuls"] += len(with_nuls)
-        self.counts["lost_with_nuls"] += self._losing(with_nuls, self.options.nuls)
+        padded_cuts = cuts[:: self.options.every]
+        self.counts["cuts_with_nuls"] += len(padded_cuts)
+        self.counts["lost_with_nuls"] += self._count_lossy_truncations(
+            padded_cuts, self.options.nuls
+        )
         self.counts["cuts"] += len(cuts)
-        self.counts["lost"] += self._losing(cuts, 0)
+        self.counts["lost"] += self._count_lossy_truncations(cuts, 0)
         return ()
 
-    def _losing(self, cuts: Sequence[int], nuls: int) -> int:
+    def _count_lossy_truncations(self, cuts: Sequence[int], nuls: int) -> int:
         """Count the cuts that lose data when followed by `nuls` zero bytes."""
 
-        def is_kept(cut: int) -> bool:
+        def preserves_writes(cut: int) -> bool:
             torn = self.written.increment[:cut] + bytes(nuls)
             guarded = self.rig.plan.guarded
             return keeps_later_writes(Trial(self.written, torn, self.home, guarded=guarded))
 
-        return len(trials.failed(cuts, is_kept))
+        return len(trials.failed(cuts, preserves_writes))

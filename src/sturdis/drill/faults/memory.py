@@ -60,12 +60,12 @@ class FullMemory:
 
     def __init__(self, server: ServerCalls, room: int) -> None:
         self._server = server
-        self._room = room
-        self._limit_before = ""
-        self._filled_at = self._refusals_before = self._most_refusals = 0.0
-        self._cleaned = self._unfreed = 0
+        self._headroom = room
+        self._original_limit = ""
+        self._filled_at = self._initial_oom_count = self._peak_oom_rate = 0.0
+        self._cleaned_jobs = self._failed_cleanups = 0
 
-    def limit(self) -> str:
+    def get_maxmemory(self) -> str:
         """Return the server's `maxmemory`, in bytes."""
         reply = self._server.call("CONFIG", "GET", "maxmemory")
         value = reply[1] if isinstance(reply, tuple) and len(reply) > 1 else b""
@@ -73,28 +73,30 @@ class FullMemory:
 
     def fill(self) -> bool:
         """Lower `maxmemory`, and return whether a write was then refused with OOM."""
-        self._limit_before = self.limit()
-        self._refusals_before, self._filled_at = self._refusals(), time.monotonic()
-        used = int(self._server.info()["used_memory"]) + self._room
+        self._original_limit = self.get_maxmemory()
+        self._initial_oom_count, self._filled_at = self._count_oom_errors(), time.monotonic()
+        used = int(self._server.info()["used_memory"]) + self._headroom
         self._server.call("CONFIG", "SET", "maxmemory", used)
-        return wait_for(lambda: self._refusals() > self._refusals_before, REFUSED_WITHIN)
+        return wait_for(lambda: self._count_oom_errors() > self._initial_oom_count, REFUSED_WITHIN)
 
     def free(self, queues: Iterable[tuple[str, str]]) -> None:
         """Clean the (prefix, name) queues until writes succeed, then restore the limit.
 
         Nothing is done if memory was not filled.
         """
-        if not self._limit_before:
+        if not self._original_limit:
             return
-        refused = self._refusals() - self._refusals_before
-        rate = refused / (time.monotonic() - self._filled_at)
-        self._most_refusals = max(self._most_refusals, rate)
-        cleaned = tuple(queues)
-        self._unfreed += not wait_for(lambda: self._makes_room(cleaned), FREED_WITHIN)
-        self._server.call("CONFIG", "SET", "maxmemory", self._limit_before)
-        self._limit_before = ""
+        oom_count = self._count_oom_errors() - self._initial_oom_count
+        rate = oom_count / (time.monotonic() - self._filled_at)
+        self._peak_oom_rate = max(self._peak_oom_rate, rate)
+        queue_list = tuple(queues)
+        self._failed_cleanups += not wait_for(
+            lambda: self._clean_and_test_write(queue_list), FREED_WITHIN
+        )
+        self._server.call("CONFIG", "SET", "maxmemory", self._original_limit)
+        self._original_limit = ""
 
-    def figures(self) -> Figures:
+    def get_stats(self) -> Figures:
         """Return the counters.
 
         `refusals_per_second` is the peak rate of OOM errors. It far exceeds the add rate if workers
@@ -102,12 +104,12 @@ class FullMemory:
         memory.
         """
         return {
-            "cleaned_jobs": self._cleaned,
-            "unfreed": self._unfreed,
-            "refusals_per_second": round(self._most_refusals, 1),
+            "cleaned_jobs": self._cleaned_jobs,
+            "unfreed": self._failed_cleanups,
+            "refusals_per_second": round(self._peak_oom_rate, 1),
         }
 
-    def _makes_room(self, queues: Iterable[tuple[str, str]]) -> bool:
+    def _clean_and_test_write(self, queues: Iterable[tuple[str, str]]) -> bool:
         """Clean once, and return whether a test write succeeded.
 
         A write is tried after each batch, because retried adds soon use up the freed memory.
@@ -117,15 +119,15 @@ class FullMemory:
         def write() -> None:
             replies.append(self._server.call("SET", f"{FILLING}probe", "x", "PX", 1000))
 
-        self._cleaned += clean(self._server.address, queues, write)
+        self._cleaned_jobs += clean(self._server.address, queues, write)
         write()
         return any(not isinstance(reply, ErrorReply) for reply in replies)
 
-    def _refusals(self) -> int:
+    def _count_oom_errors(self) -> int:
         reply = self._server.call("INFO", "errorstats")
         lines = reply.decode().splitlines() if isinstance(reply, bytes) else []
-        refused = (line for line in lines if line.startswith("errorstat_OOM"))
-        return sum(int(line.partition("count=")[2]) for line in refused)
+        oom_lines = (line for line in lines if line.startswith("errorstat_OOM"))
+        return sum(int(line.partition("count=")[2]) for line in oom_lines)
 
 
 def clean(
@@ -144,7 +146,7 @@ def clean(
 
 
 async def _clean(
-    address: Address, queues: Iterable[tuple[str, str]], cleaned: Callable[[], None]
+    address: Address, queues: Iterable[tuple[str, str]], on_batch: Callable[[], None]
 ) -> int:
     import bullmq
     from redis.exceptions import OutOfMemoryError
@@ -157,7 +159,7 @@ async def _clean(
         try:
             while batch := await queue.clean(0, BATCH, "completed"):
                 deleted += len(batch)
-                cleaned()
+                on_batch()
         except OutOfMemoryError:  # without completed jobs the script only writes its event
             pass
         finally:
@@ -183,14 +185,14 @@ class MemoryFullFault(RigFault):
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Remove completed jobs with BullMQ until writes succeed, then restore the limit."""
-        self._memory.free(self._queues())
+        self._memory.free(self._iter_queues())
         return super().undo(number, seconds)
 
     def figures(self) -> Figures:
         """Return the counters and the peak rate of OOM errors."""
-        return {**self.counts, **self._memory.figures()}
+        return {**self.counts, **self._memory.get_stats()}
 
-    def _queues(self) -> Iterator[tuple[str, str]]:
+    def _iter_queues(self) -> Iterator[tuple[str, str]]:
         """Yield the prefix and name of each queue."""
         for key in strings(self.rig.call("KEYS", "*:id")):
             prefix, name, _id = key.decode().rsplit(":", 2)
@@ -210,8 +212,8 @@ class MemoryKernelFault(RigFault):
 
     options: fault_options.MemoryKernel
     figures_from_zero = ("failed_rewrites",)
-    _keys = 0
-    _kills: int | None = None
+    _key_count = 0
+    _oom_kills: int | None = None
     _peak: float | None = None
 
     @staticmethod
@@ -237,52 +239,52 @@ class MemoryKernelFault(RigFault):
         events: list[Event] = []
         for starts_left in reversed(range(MOST_STARTS)):
             if not self.rig.info():
-                self.rig.end_all()
+                self.rig.kill_process_group()
                 self.down = True
             events += super().undo(number, seconds)
             try:
-                self._delete()
+                self._delete_filler_keys()
                 break
             except TargetError:  # OOM-killed again. The keys deleted so far stay deleted.
                 if not starts_left:
                     raise
         return events
 
-    def _delete(self) -> None:
-        with Link(self.rig.address) as link:
-            for keys in self._batches():
-                link.call("DEL", *keys)
-        self._keys = 0
+    def _delete_filler_keys(self) -> None:
+        with Link(self.rig.address) as conn:
+            for keys in self._iter_key_batches():
+                conn.call("DEL", *keys)
+        self._key_count = 0
 
     def figures(self) -> Figures:
         """Return the counters, the OOM kills and the peak memory."""
-        return {**self.counts, "kernel_kills": self._kills, "peak_of_limit": self._peak}
+        return {**self.counts, "kernel_kills": self._oom_kills, "peak_of_limit": self._peak}
 
     def _fill(self) -> None:
-        with Link(self.rig.address) as link:
-            refused = False
-            while not refused:
-                keys = [f"{FILLING}{self._keys + more}" for more in range(KEYS_AT_ONCE)]
-                replies = link.call_all([("SET", key, VALUE) for key in keys])
-                refused = any(isinstance(reply, ErrorReply) for reply in replies)
-                self._keys += KEYS_AT_ONCE
+        with Link(self.rig.address) as conn:
+            is_full = False
+            while not is_full:
+                keys = [f"{FILLING}{self._key_count + offset}" for offset in range(KEYS_AT_ONCE)]
+                replies = conn.call_all([("SET", key, VALUE) for key in keys])
+                is_full = any(isinstance(reply, ErrorReply) for reply in replies)
+                self._key_count += KEYS_AT_ONCE
 
     def _rewrite(self) -> None:
         """Overwrite keys during an AOF rewrite, to force copy-on-write."""
         self.rig.call("CONFIG", "SET", "rdb-key-save-delay", SAVE_DELAY)
         self.rig.call("BGREWRITEAOF")
-        with Link(self.rig.address) as link:
-            for keys in self._batches(self.options.churn):
+        with Link(self.rig.address) as conn:
+            for keys in self._iter_key_batches(self.options.churn):
                 pairs = ((("DEL", key), ("SET", key, VALUE)) for key in keys)
-                link.call_all([command for pair in pairs for command in pair])
+                conn.call_all([command for pair in pairs for command in pair])
                 self._measure()
         wait_for(lambda: self.rig.info().get("aof_rewrite_in_progress") == "0", REWRITTEN_WITHIN)
         status = self.rig.info().get("aof_last_bgrewrite_status")
         self.counts["failed_rewrites"] += status != "ok"
 
-    def _batches(self, share: float = 1.0) -> Iterator[Sequence[str]]:
-        keys = [f"{FILLING}{number}" for number in range(int(self._keys * share))]
-        return (keys[at : at + KEYS_AT_ONCE] for at in range(0, len(keys), KEYS_AT_ONCE))
+    def _iter_key_batches(self, share: float = 1.0) -> Iterator[Sequence[str]]:
+        keys = [f"{FILLING}{number}" for number in range(int(self._key_count * share))]
+        return (keys[start : start + KEYS_AT_ONCE] for start in range(0, len(keys), KEYS_AT_ONCE))
 
     def _measure(self) -> None:
         """Update OOM kills and peak memory from the cgroup's files, v1 or v2."""
@@ -290,7 +292,7 @@ class MemoryKernelFault(RigFault):
             return
         events = _fields(cgroup / "memory.events") or _fields(cgroup / "memory.oom_control")
         if "oom_kill" in events:
-            self._kills = int(events["oom_kill"])
+            self._oom_kills = int(events["oom_kill"])
         used = _fields(cgroup / "memory.stat")
         if anonymous := used.get("anon") or used.get("rss"):
             share = round(int(anonymous) / self.options.limit, 2)

@@ -60,14 +60,14 @@ class ProxyFault(RigFault):
     @property
     def entry(self) -> Address:
         """The address that clients connect to."""
-        return Address(self.rig.address.host, self._opened().port)
+        return Address(self.rig.address.host, self._get_proxy().port)
 
     def close(self) -> None:
         """Close the proxy."""
         if self.proxy is not None:
             self.proxy.close()
 
-    def _opened(self) -> Proxy:
+    def _get_proxy(self) -> Proxy:
         self.proxy = self.proxy or Proxy(self.rig.address.port)
         return self.proxy
 
@@ -80,18 +80,18 @@ class CutConnectionsFault(ProxyFault):
     def inject(self, number: int) -> Sequence[Event]:
         """Drop replies and then reset all connections, repeating `options.cuts` times."""
         del number
-        proxy = self._opened()
-        swallowed, cut_off = proxy.swallowed, proxy.cut_off
+        proxy = self._get_proxy()
+        dropped_before, resets_before = proxy.swallowed, proxy.cut_off
         for cut in range(self.options.cuts):
             if cut:
                 CLOCK.wait(self.options.pause / 1000)
-            proxy.swallow()
+            proxy.drop_replies()
             CLOCK.wait(self.options.swallow / 1000)
-            wait_for(lambda: proxy.swallowed > swallowed, ASKED_WITHIN)
-            proxy.cut()
-        self.counts["swallowed_bytes"] += proxy.swallowed - swallowed
-        self.counts["cut_connections"] += proxy.cut_off - cut_off
-        self.counts["unmet"] += proxy.swallowed == swallowed
+            wait_for(lambda: proxy.swallowed > dropped_before, ASKED_WITHIN)
+            proxy.reset_connections()
+        self.counts["swallowed_bytes"] += proxy.swallowed - dropped_before
+        self.counts["cut_connections"] += proxy.cut_off - resets_before
+        self.counts["unmet"] += proxy.swallowed == dropped_before
         return ()
 
 
@@ -103,17 +103,17 @@ class SlowLinkFault(ProxyFault):
     def inject(self, number: int) -> Sequence[Event]:
         """Add latency to all traffic for the configured duration."""
         del number
-        delay = self._opened().delay = self.options.delay / 1000
-        began = time.monotonic()
-        with Link(self.entry) as link:
-            link.call("PING")
-        self.counts["unmet"] += time.monotonic() - began < TOLERANCE * 2 * delay
+        delay = self._get_proxy().delay = self.options.delay / 1000
+        started_at = time.monotonic()
+        with Link(self.entry) as conn:
+            conn.call("PING")
+        self.counts["unmet"] += time.monotonic() - started_at < TOLERANCE * 2 * delay
         CLOCK.wait(self.options.seconds)
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Remove the added latency."""
-        self._opened().delay = 0.0
+        self._get_proxy().delay = 0.0
         return super().undo(number, seconds)
 
 
@@ -127,9 +127,9 @@ class PartitionFault(RigFault):
         """Drop packets for the configured duration."""
         del number
         self._firewall = Firewall(self.rig.address.port, self.rig.journal)
-        self._firewall.drop()
+        self._firewall.block()
         CLOCK.wait(self.options.seconds)
-        dropped = self._firewall.dropped()
+        dropped = self._firewall.count_dropped_packets()
         self.counts["dropped_packets"] += dropped
         self.counts["unmet"] += not dropped
         return ()
@@ -138,8 +138,8 @@ class PartitionFault(RigFault):
         """End the partition and wait until the server responds."""
         del number
         if self._firewall is not None:
-            self._firewall.let_pass()
-        self.rig.wait_until_served(seconds)
+            self._firewall.unblock()
+        self.rig.wait_until_ready(seconds)
         return ()
 
 
@@ -157,7 +157,7 @@ class Firewall:
         self._step = 0
         self.name = f"sturdis_drill_{os.getpid()}_{port}"
 
-    def drop(self) -> None:
+    def block(self) -> None:
         """Start dropping packets.
 
         Raises:
@@ -171,15 +171,17 @@ class Firewall:
         if result.returncode:
             raise lacking("firewall rules to drop packets", result.stderr.strip())
 
-    def dropped(self) -> int:
+    def count_dropped_packets(self) -> int:
         """Return the number of packets that were dropped."""
-        listed = subprocess.run(
+        result = subprocess.run(
             ["nft", "list", "table", FAMILY, self.name], capture_output=True, text=True, check=False
         )
-        words = listed.stdout.split()
-        return sum(int(words[at + 1]) for at, word in enumerate(words) if word == "packets")
+        tokens = result.stdout.split()
+        return sum(
+            int(tokens[index + 1]) for index, token in enumerate(tokens) if token == "packets"
+        )
 
-    def let_pass(self) -> None:
+    def unblock(self) -> None:
         """Stop dropping packets. This is safe to call more than once."""
         self._journal.undo(self._step)
 
@@ -229,21 +231,23 @@ class ClientStormFault(RigFault):
         """Open connections until `options.more` are refused, and hold them for a while."""
         del number
         self._clients = contextlib.ExitStack()
-        answers: Counter[Answer] = Counter()
+        outcomes: Counter[Answer] = Counter()
         for _client in range(self.options.files + self.options.more):
             client = socket.create_connection((self.rig.address.host, self.rig.address.port))
             self._clients.enter_context(client).settimeout(CONNECT_SECONDS)
-            answers[answer(client)] += 1
-            refused = answers[Answer.REFUSED] + answers[Answer.RESET]
-            if answers[Answer.SILENT] or refused >= self.options.more:
+            outcomes[answer(client)] += 1
+            refused = outcomes[Answer.REFUSED] + outcomes[Answer.RESET]
+            if outcomes[Answer.SILENT] or refused >= self.options.more:
                 break
-        self.counts["refused_connections"] += answers[Answer.REFUSED]
-        self.counts["reset_connections"] += answers[Answer.RESET]
-        self.counts["silent_connections"] += answers[Answer.SILENT]
-        self.counts["unmet"] += answers.total() == answers[Answer.ACCEPTED]
-        full = CLOCK.now()
+        self.counts["refused_connections"] += outcomes[Answer.REFUSED]
+        self.counts["reset_connections"] += outcomes[Answer.RESET]
+        self.counts["silent_connections"] += outcomes[Answer.SILENT]
+        self.counts["unmet"] += outcomes.total() == outcomes[Answer.ACCEPTED]
+        saturated_at = CLOCK.now()
         CLOCK.wait(self.options.seconds)
-        self.counts["unserved"] += not wait_for(lambda: self._has_served(full), SERVED_WITHIN)
+        self.counts["unserved"] += not wait_for(
+            lambda: self._has_acknowledged_add(saturated_at), SERVED_WITHIN
+        )
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
@@ -254,19 +258,19 @@ class ClientStormFault(RigFault):
         """
         if self._clients is not None:
             self._clients.close()
-        if not wait_for(self._accepts, min(seconds, SERVED_WITHIN)):
+        if not wait_for(self._is_accepting_connections, min(seconds, SERVED_WITHIN)):
             what = "the server does not accept connections after the connection storm"
             raise not_served(f"timed out after {SERVED_WITHIN:g}s", what)
         self.counts["rejected_connections"] = int(self.rig.info().get("rejected_connections", "0"))
         return super().undo(number, seconds)
 
-    def _has_served(self, since: int) -> bool:
+    def _has_acknowledged_add(self, since: int) -> bool:
         """Return whether a job was acknowledged after `since` (ms), or True if there is no load."""
         events = log.read(self.ledger)
-        added = [event.at for event in events if isinstance(event, Acknowledged)]
-        return not added or max(added) >= since
+        ack_times = [event.at for event in events if isinstance(event, Acknowledged)]
+        return not ack_times or max(ack_times) >= since
 
-    def _accepts(self) -> bool:
+    def _is_accepting_connections(self) -> bool:
         try:
             return self.rig.call("PING") == b"PONG"
         except SturdisError:

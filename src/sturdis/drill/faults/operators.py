@@ -36,7 +36,7 @@ def _server(workshop: Workshop, name: str, *settings: str, port: int = 0) -> Bar
     """Start a server with an append-only file."""
     persistence = ("--appendonly", "yes", "--save", "", "--repl-diskless-sync-delay", "0")
     server = BareServer(workshop, name, *persistence, *settings, port=port)
-    require(server.answers, WITHIN, f"the server on port {server.port}")
+    require(server.is_responsive, WITHIN, f"the server on port {server.port}")
     return server
 
 
@@ -54,10 +54,10 @@ def _follows(replica: BareServer) -> bool:
 
 def _fill(master: Address, replicas: int) -> None:
     """Write the test keys and wait until the given number of replicas have them."""
-    with Link(master) as link:  # WAIT covers only the writes of its own connection
-        link.call("EVAL", WRITE, 0, KEYS)
+    with Link(master) as conn:  # WAIT covers only the writes of its own connection
+        conn.call("EVAL", WRITE, 0, KEYS)
         require(
-            lambda: link.call("WAIT", replicas, 100) == replicas, WITHIN, "the keys to replicate"
+            lambda: conn.call("WAIT", replicas, 100) == replicas, WITHIN, "the keys to replicate"
         )
 
 
@@ -88,20 +88,22 @@ def forgetful_sentinels(workshop: Workshop) -> int:
     for name in "bc":
         _replica(workshop, name, master)
     _fill(master.address, replicas=2)
-    first = [_sentinel(workshop, f"s{number}", master.port) for number in range(3)]
+    old_sentinels = [_sentinel(workshop, f"s{number}", master.port) for number in range(3)]
     require(
-        lambda: _sees(first[0], replicas=2, others=2),
+        lambda: _sees(old_sentinels[0], replicas=2, others=2),
         WITHIN,
         "the Sentinels to discover all servers",
     )
     master.kill()
-    for sentinel in first:
+    for sentinel in old_sentinels:
         sentinel.kill()
-    rendered = [
+    new_sentinels = [
         _sentinel(workshop, f"s{number}", master.port, port=sentinel.port)
-        for number, sentinel in enumerate(first)
+        for number, sentinel in enumerate(old_sentinels)
     ]
-    return KEYS if wait_for(lambda: _master_port(rendered[0]) != master.port, NO_FAILOVER) else 0
+    return (
+        KEYS if wait_for(lambda: _master_port(new_sentinels[0]) != master.port, NO_FAILOVER) else 0
+    )
 
 
 def _sentinel(workshop: Workshop, name: str, master: int, port: int = 0) -> BareServer:
@@ -113,19 +115,19 @@ def _sentinel(workshop: Workshop, name: str, master: int, port: int = 0) -> Bare
         "sentinel down-after-milliseconds mymaster 1000\n"
     )
     sentinel = BareServer(workshop, name, str(conf), "--sentinel", port=port)
-    require(sentinel.answers, WITHIN, "a Sentinel to start")
+    require(sentinel.is_responsive, WITHIN, "a Sentinel to start")
     return sentinel
 
 
 def _master_fields(sentinel: BareServer) -> dict[str, str]:
-    words = replies.texts(sentinel.call("SENTINEL", "MASTER", "mymaster"))
-    return dict(zip(words[::2], words[1::2], strict=False))
+    items = replies.texts(sentinel.call("SENTINEL", "MASTER", "mymaster"))
+    return dict(zip(items[::2], items[1::2], strict=False))
 
 
 def _sees(sentinel: BareServer, *, replicas: int, others: int) -> bool:
     fields = _master_fields(sentinel)
-    wanted = {"num-slaves": str(replicas), "num-other-sentinels": str(others)}
-    return wanted.items() <= fields.items()
+    expected = {"num-slaves": str(replicas), "num-other-sentinels": str(others)}
+    return expected.items() <= fields.items()
 
 
 def _master_port(sentinel: BareServer) -> int:
@@ -138,19 +140,19 @@ def flushed_cluster(workshop: Workshop) -> int:
     CLUSTER RESET fails on nodes that hold keys, so the operator runs FLUSHALL first.
     """
     servers = [_in_cluster(workshop, name) for name in "abc"]
-    share = -(-16384 // len(servers))
+    slots_per_node = -(-16384 // len(servers))
     for number, server in enumerate(servers):
-        last = min((number + 1) * share, 16384) - 1
-        server.call("CLUSTER", "ADDSLOTSRANGE", number * share, last)
+        last = min((number + 1) * slots_per_node, 16384) - 1
+        server.call("CLUSTER", "ADDSLOTSRANGE", number * slots_per_node, last)
     require(lambda: all(map(_is_cluster_ok, servers)), WITHIN, "the cluster to be ready")
     for number in range(KEYS):
         key = f"key:{number}"
-        servers[slot_of(key) // share].call("SET", key, number)
+        servers[slot_of(key) // slots_per_node].call("SET", key, number)
     for server in servers:
         server.kill()
     restarted = [_in_cluster(workshop, name) for name in "abc"]
     for server in restarted:
-        if server.refuses("CLUSTER", "RESET"):
+        if server.is_command_rejected("CLUSTER", "RESET"):
             server.call("FLUSHALL")
             server.call("CLUSTER", "RESET")
     return sum(server.keys() for server in restarted)
@@ -163,7 +165,7 @@ def _in_cluster(workshop: Workshop, name: str) -> BareServer:
         "--cluster-require-full-coverage": "no",
         "--cluster-port": str(ports.free_port()),
     }
-    return _server(workshop, name, *(word for setting in settings.items() for word in setting))
+    return _server(workshop, name, *(arg for setting in settings.items() for arg in setting))
 
 
 def _is_cluster_ok(server: BareServer) -> bool:
@@ -257,13 +259,15 @@ def lose_address(deployed: Deployed) -> None:
     """Kill the master, and start a replica of another deployment at its address."""
     master, other_password = deployed.servers[0], "of another"
     other = BareServer(deployed.workshop, "other", password=other_password)
-    require(other.answers, WITHIN, "the other deployment to start")
+    require(other.is_responsive, WITHIN, "the other deployment to start")
     deployed.kill(master)
     replicaof = ("--replicaof", f"{ports.LOOPBACK} {other.port}")
-    stranger = BareServer(
+    foreign_replica = BareServer(
         deployed.workshop, "stranger", *replicaof, port=master.port, password=other_password
     )
-    require(stranger.answers, WITHIN, "another server to start at the master's address")
+    require(
+        foreign_replica.is_responsive, WITHIN, "another server to start at the master's address"
+    )
 
 
 Ours = Callable[[Deployed], None]
@@ -291,17 +295,17 @@ class OperatorBugFault(RigFault):
 
     def inject(self, number: int) -> Sequence[Event]:
         """Replay the bug on plain servers, and then cause the same failure under `sturdis up`."""
-        replay_bug, break_up = BUGS[self.options.issue]
+        replay_bug, inject_failure = BUGS[self.options.issue]
         folder = self.rig.data.parent / f"replay-{number}"
-        program = self.rig.server.path
+        binary = self.rig.server.path
         with ExitStack() as stack:
             left_by_operator = replay_bug(
-                Workshop(program, folder / "operator", self.rig.journal, stack)
+                Workshop(binary, folder / "operator", self.rig.journal, stack)
             )
         with ExitStack() as stack:
-            deployed = Deployed(Workshop(program, folder / "sturdis", self.rig.journal, stack))
+            deployed = Deployed(Workshop(binary, folder / "sturdis", self.rig.journal, stack))
             _fill(deployed.servers[0], replicas=2)
-            break_up(deployed)
+            inject_failure(deployed)
             left_by_sturdis = _keys(deployed)
         self.counts["keys"] += KEYS
         self.counts["left_by_operator"] += left_by_operator

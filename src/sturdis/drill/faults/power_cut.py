@@ -65,23 +65,23 @@ def cut(data: Path, shim: Shim, dice: Random) -> PowerCutLoss:
     part and a random amount of the rest, possibly followed by zeros. Missing pages in the middle of
     a file are not simulated.
     """
-    records = shim.covered()
+    records = shim.read_fsync_records()
     before = {path: path.read_bytes() for path in _files(data) if path.name.endswith(INCREMENT)}
     synced = {path: _synced(path, records) for path in before}
-    changes = shim.changes()
+    changes = shim.read_unsynced_changes()
     for change in reversed(changes[dice.randint(0, len(changes)) :]):
         _undo_name_change(change, data)
     intact_sizes = {}
     for path in (*_files(data), *data.glob("temp-*")):
-        covered = _synced(path, records)
-        if covered is None:
+        synced_size = _synced(path, records)
+        if synced_size is None:
             continue
         rolls = (dice.random(), dice.random(), dice.random())
-        remainder = remains(covered, path.stat().st_size, rolls)
+        remainder = remains(synced_size, path.stat().st_size, rolls)
         intact_sizes[path] = remainder.kept
         os.truncate(path, remainder.kept)
         os.truncate(path, remainder.kept + remainder.zeros)
-    shim.settle(durable=True)
+    shim.refresh_records(durable=True)
     for path in before:
         if not _is_loaded(path):
             intact_sizes[path] = 0  # no longer listed in the manifest
@@ -98,11 +98,11 @@ def _loss(
     lost_jobs, unsynced_jobs = set[str](), set[str]()
     for path, content in before.items():
         intact = intact_sizes.get(path, len(content) if path.exists() else 0)
-        covered = synced[path]
-        safe = min(intact, len(content) if covered is None else covered)
+        synced_size = synced[path]
+        durable_size = min(intact, len(content) if synced_size is None else synced_size)
         lost += len(content) - intact
-        unsynced += max(0, len(content) - safe)
-        unsynced_jobs.update(jobs_in(content[safe:]))
+        unsynced += max(0, len(content) - durable_size)
+        unsynced_jobs.update(jobs_in(content[durable_size:]))
         lost_jobs.update(jobs_in(content[last_unit_end(content[:intact]) :]))
     return PowerCutLoss(lost, unsynced, tuple(sorted(lost_jobs)), len(unsynced_jobs))
 
@@ -110,10 +110,10 @@ def _loss(
 def _is_loaded(path: Path) -> bool:
     """Return whether the manifest lists the file, or True if there is no manifest."""
     try:
-        read = manifest.parse(path.with_name(guard.MANIFEST).read_bytes())
+        parsed = manifest.parse(path.with_name(guard.MANIFEST).read_bytes())
     except FileNotFoundError:
         return True
-    return os.fsencode(path.name) in {increment.name for increment in read.increments}
+    return os.fsencode(path.name) in {increment.name for increment in parsed.increments}
 
 
 def _synced(path: Path, records: Mapping[tuple[int, int], FsyncRecord]) -> int | None:

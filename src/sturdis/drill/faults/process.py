@@ -49,15 +49,15 @@ class KillFault(RigFault):
     """
 
     options: fault_options.Kill
-    _unfinished: Sequence[Path] = ()
+    _temp_files: Sequence[Path] = ()
 
     def inject(self, number: int) -> Sequence[Event]:
         """Kill the server at the moment specified by the drill."""
         match self.options.moment:
             case Moment.REWRITE:
-                return (self._kill_in_rewrite(number),)
+                return (self._kill_during_rewrite(number),)
             case Moment.LOADING:
-                return (self._kill_in_loading(number),)
+                return (self._kill_during_loading(number),)
         return (self.kill(number),)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
@@ -67,28 +67,28 @@ class KillFault(RigFault):
             self.counts["broken_chains"] += not is_same_rewritten(self.rig, number)
         events = super().undo(number, seconds)
         if in_rewrite:
-            self.counts["temporary_files_left"] += sum(path.exists() for path in self._unfinished)
+            self.counts["temporary_files_left"] += sum(path.exists() for path in self._temp_files)
         return events
 
-    def _kill_in_rewrite(self, number: int) -> Killed:
+    def _kill_during_rewrite(self, number: int) -> Killed:
         self.rig.call("CONFIG", "SET", "rdb-key-save-delay", SAVE_DELAY)
         self.rig.call("BGREWRITEAOF")
-        begun = wait_for(
+        has_started = wait_for(
             lambda: self._is_rewriting() or bool(temporary_files(self.rig.data)),
             REWRITE_BEGINS_WITHIN,
         )
         CLOCK.wait(self.dice.uniform(0, LONGEST_REWRITE))
-        in_rewrite = begun and self._is_rewriting()
+        in_rewrite = has_started and self._is_rewriting()
         killed = self.kill(number)
         self.counts["unmet"] += not in_rewrite
-        self._unfinished = temporary_files(self.rig.data)
-        self.counts["temporary_files"] += len(self._unfinished)
+        self._temp_files = temporary_files(self.rig.data)
+        self.counts["temporary_files"] += len(self._temp_files)
         return killed
 
     def _is_rewriting(self) -> bool:
         return self.rig.info().get("aof_rewrite_in_progress") == "1"
 
-    def _kill_in_loading(self, number: int) -> Killed:
+    def _kill_during_loading(self, number: int) -> Killed:
         """Kill the server, restart it with slow loading, and kill it again while it loads."""
         killed = self.kill(number)
         log = self.rig.data / data_folder.LOG
@@ -96,12 +96,14 @@ class KillFault(RigFault):
         self.rig.configure(key_load_delay=LOAD_DELAY)
         try:
             self.rig.start(wait=False)
-            begun = wait_for(lambda: LOADING in log.read_bytes()[before:], LOADING_BEGINS_WITHIN)
+            has_started = wait_for(
+                lambda: LOADING in log.read_bytes()[before:], LOADING_BEGINS_WITHIN
+            )
             CLOCK.wait(self.dice.uniform(0, LONGEST_LOADING))
-            self.rig.end_all()
+            self.rig.kill_process_group()
         finally:
             self.rig.configure()
-        in_loading = begun and READY not in log.read_bytes()[before:]
+        in_loading = has_started and READY not in log.read_bytes()[before:]
         self.counts["unmet"] += not in_loading
         self.counts["kills"] += 1
         return killed
@@ -122,9 +124,9 @@ def is_same_rewritten(rig: Rig, number: int) -> bool:
             copy.start()
             require(lambda: not _has_expiring_keys(copy), EXPIRED_WITHIN, "locks to expire")
             before = copy.call("DEBUG", "DIGEST")
-            if why := copy.as_healed().rewrite():
+            if why := copy.to_heal_target().rewrite():
                 raise not_served(why, "cannot rewrite a copy of the drill's append-only file")
-            copy.end_all()
+            copy.kill_process_group()
             copy.start()
             return isinstance(before, bytes) and before == copy.call("DEBUG", "DIGEST")
     finally:
@@ -154,7 +156,7 @@ class StopFault(RigFault):
         if self._step is not None:
             self.rig.journal.undo(self._step)
             self._step = None
-            self.rig.wait_until_served(seconds)
+            self.rig.wait_until_ready(seconds)
         return ()
 
     def _is_stopped(self) -> bool:

@@ -39,21 +39,23 @@ class Proxy(AbstractContextManager["Proxy"]):
         self.cut_off = 0
         """Number of connections that were reset."""
         self._target = port
-        self._swallowing = False
+        self._dropping_replies = False
         self._connections: dict[asyncio.StreamWriter, list[asyncio.StreamWriter]] = {}
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
-        self._server = self._run(asyncio.start_server(self._connect, LOOPBACK, 0, backlog=512))
+        self._server = self._run(
+            asyncio.start_server(self._handle_client, LOOPBACK, 0, backlog=512)
+        )
         self.port = int(self._server.sockets[0].getsockname()[1])
 
-    def swallow(self) -> None:
-        """Drop all replies until `cut` is called. Requests still reach the server."""
-        self._swallowing = True
+    def drop_replies(self) -> None:
+        """Drop all replies until `reset_connections` is called. Requests still reach the server."""
+        self._dropping_replies = True
 
-    def cut(self) -> None:
+    def reset_connections(self) -> None:
         """Reset all connections and stop dropping replies."""
-        self._run(self._cut())
+        self._run(self._reset_connections())
 
     def close(self) -> None:
         """Reset all connections and stop listening."""
@@ -68,7 +70,7 @@ class Proxy(AbstractContextManager["Proxy"]):
     def _run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
-    async def _cut(self) -> None:
+    async def _reset_connections(self) -> None:
         self.cut_off += len(self._connections)
         for writers in self._connections.values():
             for writer in writers:
@@ -77,16 +79,18 @@ class Proxy(AbstractContextManager["Proxy"]):
                     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
                 writer.transport.abort()
         self._connections.clear()
-        self._swallowing = False
+        self._dropping_replies = False
 
     async def _close(self) -> None:
         self._server.close()
-        await self._cut()
+        await self._reset_connections()
         # Reset connections make their tasks fail, which is expected while closing.
         others = asyncio.all_tasks() - {asyncio.current_task()}
         await asyncio.gather(*others, return_exceptions=True)
 
-    async def _connect(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+    async def _handle_client(
+        self, requests: asyncio.StreamReader, client: asyncio.StreamWriter
+    ) -> None:
         """Forward one client's traffic until both sides have closed."""
         writers = self._connections[client] = [client]
         try:
@@ -106,20 +110,20 @@ class Proxy(AbstractContextManager["Proxy"]):
         self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, *, are_replies: bool = False
     ) -> None:
         """Forward each chunk after the delay, and then the end of the stream."""
-        waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MOST_WAITING)
-        async with asyncio.TaskGroup() as sending:
-            sending.create_task(_send(waiting, sink))
+        pending: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MOST_WAITING)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(_send(pending, sink))
             while chunk := await source.read(CHUNK):
-                if are_replies and self._swallowing:
+                if are_replies and self._dropping_replies:
                     self.swallowed += len(chunk)
                 else:
-                    await waiting.put((time.monotonic() + self.delay, chunk))
-            await waiting.put((0.0, b""))
+                    await pending.put((time.monotonic() + self.delay, chunk))
+            await pending.put((0.0, b""))
 
 
-async def _send(waiting: asyncio.Queue[tuple[float, bytes]], sink: asyncio.StreamWriter) -> None:
+async def _send(pending: asyncio.Queue[tuple[float, bytes]], sink: asyncio.StreamWriter) -> None:
     while True:
-        due, chunk = await waiting.get()
+        due, chunk = await pending.get()
         if not chunk:
             with contextlib.suppress(OSError):
                 sink.write_eof()

@@ -111,7 +111,7 @@ class RigFault:
             return ()
         self.rig.start(wait=False)
         self.down = False
-        return (self.rig.wait_until_served(seconds),)
+        return (self.rig.wait_until_ready(seconds),)
 
     def figures(self) -> Figures:
         """Return the counters and measurements of all rounds."""
@@ -134,7 +134,7 @@ class RigFault:
         missing = self._jobs_added_since(killed.at - RECENT) - jobs_written(self.rig)
         return structs.replace(killed, unwritten=tuple(sorted(missing)), files_read=True)
 
-    def start_repaired(self, number: int, seconds: float) -> Sequence[Event]:
+    def start_with_repair(self, number: int, seconds: float) -> Sequence[Event]:
         """Start the server, repairing the data first if the startup AOF check rejects it.
 
         Raises:
@@ -166,14 +166,14 @@ class RigFault:
         except OSError as error:
             raise _not_repaired(copy, str(error)) from error
         if self.rig.shim is not None:
-            self.rig.shim.settle(durable=True)
+            self.rig.shim.refresh_records(durable=True)
         self.counts["repaired"] += 1
 
-    def refuses_writes(self) -> bool:
+    def is_rejecting_writes(self) -> bool:
         """Return whether the server refuses writes with MISCONF."""
-        return self.rig.as_healed().refusing().state is WriteState.MISCONF
+        return self.rig.to_heal_target().probe_writes().state is WriteState.MISCONF
 
-    def refuses_reads(self) -> bool:
+    def is_rejecting_reads(self) -> bool:
         """Return whether a read command fails or gets no response."""
         try:
             return not isinstance(self.rig.call("DBSIZE"), int)
@@ -232,8 +232,8 @@ def jobs_written(rig: Rig) -> set[str]:
     since the load began.
     """
     increments = (rig.data / guard.FOLDER).glob("*.incr.aof")
-    whole = (path.read_bytes().rpartition(EXEC)[0] for path in increments)
-    return {uuid.decode() for content in whole for uuid in UUID.findall(content)}
+    contents = (path.read_bytes().rpartition(EXEC)[0] for path in increments)
+    return {uuid.decode() for content in contents for uuid in UUID.findall(content)}
 
 
 def jobs_in(content: bytes) -> tuple[str, ...]:

@@ -78,7 +78,7 @@ def write(rig: Rig, folder: Path, last: str = "") -> WrittenFiles:
         "python", str(folder), rig.address, ("torn",),
         rate=100.0, adds_at_once=3, jobs_at_once=2, longest_delay=50,
     )  # fmt: skip
-    increment = rig.increment()
+    increment = rig.find_last_incremental_aof()
     with LoadProcess(PYTHON, plan) as load:
         require(lambda: increment.stat().st_size >= ENOUGH, WRITTEN_WITHIN, "BullMQ's writes")
         load.stop_adding()
@@ -137,7 +137,7 @@ class Trial(AbstractContextManager["Trial"]):
         shutil.rmtree(self.home)
 
     @contextlib.contextmanager
-    def started(self) -> Iterator["TrialServer"]:
+    def run_server(self) -> Iterator["TrialServer"]:
         """Run the startup AOF check if enabled, then yield a server that is killed on exit.
 
         Raises:
@@ -153,14 +153,14 @@ class Trial(AbstractContextManager["Trial"]):
             "appendonly": "yes", "appendfsync": "always", "enable-debug-command": "yes",
         }  # fmt: skip
         with FORKING, log.open("ab") as output:
-            running = process.start(self.command(settings), self.data, output, ())
+            server_process = process.start(self.command(settings), self.data, output, ())
         try:
-            server = TrialServer(running, Address("", path=str(socket)), log)
-            server.wait_until_served()
+            server = TrialServer(server_process, Address("", path=str(socket)), log)
+            server.wait_until_ready()
             yield server
         finally:
-            running.kill()
-            running.wait()
+            server_process.kill()
+            server_process.wait()
 
     def command(self, settings: Mapping[str, str]) -> Sequence[str]:
         """Return the command that starts the server with these settings."""
@@ -182,29 +182,29 @@ class TrialServer:
         Raises:
             TargetError: The server does not answer.
         """
-        with Link(self.address) as link:
-            return link.call(*words)
+        with Link(self.address) as conn:
+            return conn.call(*words)
 
-    def wait_until_served(self) -> None:
+    def wait_until_ready(self) -> None:
         """Wait until the server answers PING.
 
         Raises:
             DrillError: `drill.not_served`: it ended by itself, or does not serve.
         """
-        decided = wait_for(lambda: self._serves() or self._has_ended(), STARTED_WITHIN)
-        if not decided or self._has_ended():
-            words = " ".join(self.log.read_text(errors="replace").split())
+        finished = wait_for(lambda: self._is_responding() or self._has_exited(), STARTED_WITHIN)
+        if not finished or self._has_exited():
+            log_text = " ".join(self.log.read_text(errors="replace").split())
             raise not_served(
-                words[-LOG_CHARACTERS:], "a server failed to start on a copy of the data"
+                log_text[-LOG_CHARACTERS:], "a server failed to start on a copy of the data"
             )
 
-    def _serves(self) -> bool:
+    def _is_responding(self) -> bool:
         try:
             return not isinstance(self.call("PING"), ErrorReply)
         except TargetError:
             return False
 
-    def _has_ended(self) -> bool:
+    def _has_exited(self) -> bool:
         try:
             self.process.wait(0)
         except subprocess.TimeoutExpired:

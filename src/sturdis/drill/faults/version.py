@@ -45,14 +45,16 @@ class VersionFault(RigFault):
             DrillError: `drill.lacking` if no suitable server is installed.
         """
         self.old = self.rig.server
-        offered = (offer.server for offer in binaries.offers(None, None))
-        known = [binaries.inspect(self.options.to)] if self.options.to else list(offered)
-        suitable = [server for server in known if self.suits(server)]
+        installed_servers = (offer.server for offer in binaries.offers(None, None))
+        candidates = (
+            [binaries.inspect(self.options.to)] if self.options.to else list(installed_servers)
+        )
+        suitable = [server for server in candidates if self.suits(server)]
         if not suitable:
             raise DrillError(
                 "drill.lacking",
                 f"no server found on this machine that {self.wanted} {self.old}",
-                why=f"servers checked: {', '.join(sorted(set(map(str, known)))) or 'none'}",
+                why=f"servers checked: {', '.join(sorted(set(map(str, candidates)))) or 'none'}",
                 do="copy the drill's YAML file, and add `to: PATH` to the drill's fault, with "
                 "the path of a suitable server binary in place of PATH",
             )
@@ -91,12 +93,12 @@ class ServerUpgradeFault(VersionFault):
         del number
         self.stop()
         try:
-            self.rig.use(self.other.path)
+            self.rig.set_binary(self.other.path)
             served = self.rig.start()
         except (DataError, DrillError):
             self.counts["not_loaded"] += 1
-            self.rig.end_all()
-            self.rig.use(self.old.path)
+            self.rig.kill_process_group()
+            self.rig.set_binary(self.old.path)
             return ()
         self.down = False
         version = self.rig.info().get(f"{self.other.product}_version")
@@ -109,7 +111,7 @@ class ServerUpgradeFault(VersionFault):
         events = super().undo(number, seconds)
         if self.rig.server == self.other and servers.can_read(self.old, self.other):
             self.stop()
-            self.rig.use(self.old.path)
+            self.rig.set_binary(self.old.path)
             return (*events, *super().undo(number, seconds))
         return events
 
@@ -135,41 +137,41 @@ class ServerDowngradeFault(VersionFault):
 
     def inject(self, number: int) -> Sequence[Event]:
         """Rewrite the AOF in the newer format, stop the server, and start the older version."""
-        self.counts["unmet"] += bool(self.rig.as_healed().rewrite())
+        self.counts["unmet"] += bool(self.rig.to_heal_target().rewrite())
         self.stop()
         copy = self.rig.data.parent / f"asked-{number}"
         shutil.copytree(self.rig.data, copy)
-        with self._counting_changes(copy):
-            self._count(up(self.other.path, copy))
+        with self._track_file_changes(copy):
+            self._record_outcome(up(self.other.path, copy))
         (self.rig.data / data_folder.RECORD).unlink()
-        with self._counting_changes(self.rig.data):
-            self._count(self._start_other())
+        with self._track_file_changes(self.rig.data):
+            self._record_outcome(self._start_older_server())
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Start the server that wrote the data."""
         if self.down:
-            self.rig.use(self.old.path)
+            self.rig.set_binary(self.old.path)
         return super().undo(number, seconds)
 
-    def _count(self, code: str) -> None:
-        figure = {REFUSED: "turned_away", "": "untold"}.get(code, "unmet")
-        self.counts[figure] += 1
+    def _record_outcome(self, code: str) -> None:
+        metric = {REFUSED: "turned_away", "": "untold"}.get(code, "unmet")
+        self.counts[metric] += 1
 
     @contextmanager
-    def _counting_changes(self, folder: Path) -> Iterator[None]:
+    def _track_file_changes(self, folder: Path) -> Iterator[None]:
         before = files_in(folder)
         yield
         self.counts["changed_files"] += len({path for path, _ in before ^ files_in(folder)})
 
-    def _start_other(self) -> str:
+    def _start_older_server(self) -> str:
         """Start the older server; return the error code, or an empty string if it started."""
         try:
-            self.rig.use(self.other.path)
+            self.rig.set_binary(self.other.path)
             self.rig.start(wait=False)
         except DataError as error:
             return error.code
-        self.rig.end_all()
+        self.rig.kill_process_group()
         return ""
 
 

@@ -48,7 +48,7 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
         except OSError as error:
             raise _lost(self._path, error) from error
         self._lines: list[bytes] = []
-        self._durable: Future[None] = Future()
+        self._batch_future: Future[None] = Future()
         self._wakeup = threading.Condition()
         self._closing = False
         self._writer = threading.Thread(target=self._write_batches, daemon=True)
@@ -69,7 +69,7 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
                 raise ValueError("the log is closed")
             self._lines.extend(map(drill_events.encode, events))
             self._wakeup.notify()
-            return self._durable
+            return self._batch_future
 
     def close(self) -> None:
         """Flush pending events and close the file. Safe to call more than once."""
@@ -101,8 +101,8 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
             self._wakeup.wait_for(lambda: self._lines or self._closing)
             if not self._lines:
                 return None
-            batch = self._lines, self._durable
-            self._lines, self._durable = [], Future()
+            batch = self._lines, self._batch_future
+            self._lines, self._batch_future = [], Future()
             return batch
 
 
@@ -117,18 +117,18 @@ class LogFollower:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._read: dict[Path, int] = {}
+        self._offsets: dict[Path, int] = {}
         self._counts: Counter[type[Event]] = Counter()
 
     def count(self, kind: type[Event]) -> int:
         """Return how many events of a kind were logged so far."""
         for path in self._folder.glob(f"*{SUFFIX}"):
             with path.open("rb") as file:
-                file.seek(self._read.get(path, 0))
-                added = file.read()
-            whole = added.rfind(b"\n") + 1
-            self._read[path] = self._read.get(path, 0) + whole
-            lines = added[:whole].splitlines(keepends=True)
+                file.seek(self._offsets.get(path, 0))
+                new_data = file.read()
+            complete_length = new_data.rfind(b"\n") + 1
+            self._offsets[path] = self._offsets.get(path, 0) + complete_length
+            lines = new_data[:complete_length].splitlines(keepends=True)
             self._counts.update(type(event) for event in map(drill_events.decode, lines) if event)
         return self._counts[kind]
 

@@ -102,17 +102,17 @@ class JobOrder(msgspec.Struct, frozen=True):
 
 def order(plan: LoadPlan, number: int) -> JobOrder:
     """Return the plan's `number`-th job to add; deterministic for a given seed and writer."""
-    dice = hashlib.sha256(f"{plan.seed}:{plan.writer}:{number}".encode()).digest()
-    kind = plan.mix[int.from_bytes(dice[:4]) % len(plan.mix)]
-    queue = plan.queues[int.from_bytes(dice[4:8]) % len(plan.queues)]
-    roll = int.from_bytes(dice[8:12])
+    digest = hashlib.sha256(f"{plan.seed}:{plan.writer}:{number}".encode()).digest()
+    kind = plan.mix[int.from_bytes(digest[:4]) % len(plan.mix)]
+    queue = plan.queues[int.from_bytes(digest[4:8]) % len(plan.queues)]
+    random_value = int.from_bytes(digest[8:12])
     match kind:
         case JobKind.DELAYED:
-            return JobOrder(kind, queue, delay=1 + roll % plan.longest_delay)
+            return JobOrder(kind, queue, delay=1 + random_value % plan.longest_delay)
         case JobKind.PRIORITISED:
-            return JobOrder(kind, queue, priority=1 + roll % PRIORITIES)
+            return JobOrder(kind, queue, priority=1 + random_value % PRIORITIES)
         case JobKind.RETRIED:
-            return JobOrder(kind, queue, failures=1 + roll % plan.most_failures)
+            return JobOrder(kind, queue, failures=1 + random_value % plan.most_failures)
     return JobOrder(kind, queue)
 
 

@@ -34,12 +34,12 @@ def node(modules: Path) -> Sequence[str]:
     Raises:
         DrillError: `drill.load_failed`: there is no node, or no bullmq there.
     """
-    program = shutil.which("node")
-    if program is None or not (modules / "node_modules/bullmq").is_dir():
+    binary = shutil.which("node")
+    if binary is None or not (modules / "node_modules/bullmq").is_dir():
         install = f"{shell_command('cd', str(modules))} && npm install bullmq"
         missing = (
             f"bullmq is not installed in {modules}/node_modules"
-            if program
+            if binary
             else "node is not on the PATH"
         )
         raise DrillError(
@@ -48,7 +48,7 @@ def node(modules: Path) -> Sequence[str]:
             why=missing,
             do=f"install Node.js 20 or later, then install BullMQ:\n  {install}",
         )
-    return (program, str(Path(__file__).with_name("load.mjs")), str(modules.resolve()))
+    return (binary, str(Path(__file__).with_name("load.mjs")), str(modules.resolve()))
 
 
 def release(modules: Path) -> str:
@@ -84,20 +84,20 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
     def __init__(
         self, command: Sequence[str], plan: LoadPlan, *, errors_in: Path | None = None
     ) -> None:
-        self._errors = (errors_in or Path(plan.folder)) / f"{plan.writer}.stderr"
-        self._errors.parent.mkdir(parents=True, exist_ok=True)
+        self._stderr_path = (errors_in or Path(plan.folder)) / f"{plan.writer}.stderr"
+        self._stderr_path.parent.mkdir(parents=True, exist_ok=True)
         pipe = subprocess.PIPE
-        with self._errors.open("wb") as errors:
+        with self._stderr_path.open("wb") as errors:
             self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=errors)
         self._input = cast("IO[bytes]", self._process.stdin)
         self._output_lines: SimpleQueue[bytes] = SimpleQueue()
-        self._listening = threading.Thread(target=self._listen, daemon=True)
-        self._listening.start()
-        with ExitStack() as unless_ready:
-            unless_ready.callback(self.kill)
+        self._reader_thread = threading.Thread(target=self._read_output, daemon=True)
+        self._reader_thread.start()
+        with ExitStack() as cleanup:
+            cleanup.callback(self.kill)
             self._send(msgspec.json.encode(plan))
-            self._await(b"ready", READY_SECONDS)
-            unless_ready.pop_all()
+            self._expect_line(b"ready", READY_SECONDS)
+            cleanup.pop_all()
 
     @property
     def pid(self) -> int:
@@ -119,7 +119,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         Raises:
             DrillError: `drill.load_failed`: it ended, or did not answer within `seconds`.
         """
-        self._await(b"added", seconds)
+        self._expect_line(b"added", seconds)
 
     def end(self) -> None:
         """Let the workers finish their current jobs, and wait until the process exits.
@@ -140,7 +140,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()
-        self._listening.join()
+        self._reader_thread.join()
         with suppress(OSError):  # Closing flushes buffered input, which a dead process cannot read.
             self._input.close()
 
@@ -154,27 +154,27 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         except OSError as error:
             raise self._failure("it closed its standard input") from error
 
-    def _await(self, word: bytes, seconds: float) -> None:
+    def _expect_line(self, expected: bytes, seconds: float) -> None:
         try:
             received = self._output_lines.get(timeout=seconds)
         except Empty as error:
             raise self._failure(
-                f'it did not report "{word.decode()}" within {seconds:.0f}s'
+                f'it did not report "{expected.decode()}" within {seconds:.0f}s'
             ) from error
-        if received != word:
+        if received != expected:
             raise self._failure("it exited unexpectedly")
 
-    def _listen(self) -> None:
+    def _read_output(self) -> None:
         with cast("IO[bytes]", self._process.stdout) as output:
             for line in output:
                 self._output_lines.put(line.strip())
         self._output_lines.put(b"")
 
     def _failure(self, why: str) -> DrillError:
-        last = self._errors.read_text(errors="replace").strip().splitlines()[-1:]
+        last = self._stderr_path.read_text(errors="replace").strip().splitlines()[-1:]
         return DrillError(
             "drill.load_failed",
-            f"the load generator {self._errors.stem} failed",
+            f"the load generator {self._stderr_path.stem} failed",
             why=": ".join([why, *last]),
-            do=f"check its error log, {os.fspath(self._errors)}",
+            do=f"check its error log, {os.fspath(self._stderr_path)}",
         )

@@ -77,15 +77,16 @@ def connect_bullmq(address: Address, sentinels: Sentinels | None = None) -> Redi
     }
     if sentinels is None:
         return redis_py.client(address, **settings)
-    login: dict[str, Any] = {"password": address.password}
+    credentials: dict[str, Any] = {"password": address.password}
     sentinel_addresses = [(sentinel.host, sentinel.port) for sentinel in sentinels.addresses]
     # Otherwise a transaction sent to a demoted master would be retried there forever.
     settings["retry_on_error"].remove(exceptions.ReadOnlyError)
     sentinel_client = Sentinel(
-        sentinel_addresses, sentinel_kwargs=login | {"socket_timeout": connection.CONNECT_SECONDS}
+        sentinel_addresses,
+        sentinel_kwargs=credentials | {"socket_timeout": connection.CONNECT_SECONDS},
     )
     settings["connection_class"] = MasterConnection
-    master: Redis = sentinel_client.master_for(sentinels.master_name, **login, **settings)
+    master: Redis = sentinel_client.master_for(sentinels.master_name, **credentials, **settings)
     return master
 
 
@@ -119,44 +120,46 @@ class Producer:
         self._log = log
         self._failed = failed
         self._queues = {
-            name: Queue(name, {"connection": self._client(), "prefix": plan.prefix})
+            name: Queue(name, {"connection": self._create_client(), "prefix": plan.prefix})
             for name in plan.queues
         }
-        self._flows = FlowProducer({"connection": self._client(), "prefix": plan.prefix})
-        self._filling = {"filling": "x" * plan.filling} if plan.filling else {}
+        self._flows = FlowProducer({"connection": self._create_client(), "prefix": plan.prefix})
+        self._padding = {"filling": "x" * plan.filling} if plan.filling else {}
         self._slots = asyncio.Semaphore(plan.adds_at_once)
-        self._adds: dict[asyncio.Task[None], Sequence[Intent]] = {}
+        self._pending_adds: dict[asyncio.Task[None], Sequence[Intent]] = {}
 
     async def run(self) -> None:
         """Add jobs until cancelled. Requests already in flight keep running."""
-        number, begun = 0, time.monotonic()
+        number, started_at = 0, time.monotonic()
         while True:
-            await asyncio.sleep(begun + number / self._plan.rate - time.monotonic())
+            await asyncio.sleep(started_at + number / self._plan.rate - time.monotonic())
             await self._slots.acquire()
             order = load_plan.order(self._plan, number)
             intents = _intents(order)
             add = asyncio.create_task(self._add(order, intents))
-            self._adds[add] = intents
+            self._pending_adds[add] = intents
             add.add_done_callback(self._on_add_done)
             number += 1
 
-    async def settle(self) -> None:
+    async def drain_and_close(self) -> None:
         """Wait for pending replies, log unanswered requests as in doubt, and close the queues."""
-        if self._adds:
-            _settled, open_adds = await asyncio.wait(self._adds, timeout=self._plan.settle / 1000)
+        if self._pending_adds:
+            _settled, open_adds = await asyncio.wait(
+                self._pending_adds, timeout=self._plan.settle / 1000
+            )
             for add in open_adds:
-                self._log_in_doubt(self._adds[add], NEVER_SETTLED)
+                self._log_in_doubt(self._pending_adds[add], NEVER_SETTLED)
                 add.cancel()
             await asyncio.gather(*open_adds, return_exceptions=True)
         for queue in self._queues.values():
             await queue.close()
         await self._flows.close()
 
-    def _client(self) -> Redis:
+    def _create_client(self) -> Redis:
         return connect_bullmq(self._plan.address, self._plan.sentinels)
 
     def _on_add_done(self, add: "asyncio.Task[None]") -> None:
-        del self._adds[add]
+        del self._pending_adds[add]
         self._slots.release()
         error = None if add.cancelled() else add.exception()
         if error and not self._failed.done():
@@ -169,22 +172,24 @@ class Producer:
         except (RedisError, OSError) as error:
             reason = error_line(error)
             if load_plan.definite(reason, self._plan.definite):
-                at = now()
-                self._log.append(*(Rejected(at, intent.uuid, reason) for intent in intents))
+                timestamp = now()
+                self._log.append(*(Rejected(timestamp, intent.uuid, reason) for intent in intents))
             else:
                 self._log_in_doubt(intents, reason)
         else:
-            at = now()
+            timestamp = now()
             pairs = zip(intents, ids, strict=True)
-            self._log.append(*(Acknowledged(at, intent.uuid, job_id) for intent, job_id in pairs))
+            self._log.append(
+                *(Acknowledged(timestamp, intent.uuid, job_id) for intent, job_id in pairs)
+            )
 
     async def _send(self, order: JobOrder, intents: Sequence[Intent]) -> list[str]:
         """Add the job, or the flow; return the job ids in the order of the intents."""
         first, *rest = intents
         if order.kind is JobKind.FLOW:
             tree = await self._flows.add({
-                **self._node(first),
-                "children": [self._node(child) for child in rest],
+                **self._build_flow_node(first),
+                "children": [self._build_flow_node(child) for child in rest],
             })  # fmt: skip
             return [tree["job"].id, *(child["job"].id for child in tree["children"])]
         options: dict[str, object] = {}
@@ -195,27 +200,27 @@ class Producer:
         if order.failures:
             options["attempts"] = order.failures + 1
             options["backoff"] = {"type": "fixed", "delay": load_plan.RETRY_AFTER}
-        data = {"uuid": first.uuid, "failures": order.failures, **self._filling}
+        data = {"uuid": first.uuid, "failures": order.failures, **self._padding}
         job = await self._queues[order.queue].add(order.kind.value, data, options)
         return [job.id]
 
-    def _node(self, intent: Intent) -> dict[str, object]:
-        data = {"uuid": intent.uuid, "failures": 0, **self._filling}
+    def _build_flow_node(self, intent: Intent) -> dict[str, object]:
+        data = {"uuid": intent.uuid, "failures": 0, **self._padding}
         return {"name": intent.kind, "queueName": intent.queue, "data": data}
 
     def _log_in_doubt(self, intents: Sequence[Intent], reason: str) -> None:
-        at = now()
-        self._log.append(*(InDoubt(at, intent.uuid, reason) for intent in intents))
+        timestamp = now()
+        self._log.append(*(InDoubt(timestamp, intent.uuid, reason) for intent in intents))
 
 
 def _intents(order: JobOrder) -> tuple[Intent, ...]:
     """Return the `Intent` events to log before adding a job or flow."""
-    at, kind = now(), order.kind.value
-    first = Intent(at, str(uuid4()), order.queue, kind, order.delay)
+    timestamp, kind = now(), order.kind.value
+    first = Intent(timestamp, str(uuid4()), order.queue, kind, order.delay)
     if order.kind is not JobKind.FLOW:
         return (first,)
     children = (
-        Intent(at, str(uuid4()), order.queue, "child", parent=first.uuid)
+        Intent(timestamp, str(uuid4()), order.queue, "child", parent=first.uuid)
         for _ in range(load_plan.CHILDREN)
     )
     return (first, *children)
@@ -343,13 +348,13 @@ async def _run() -> None:
 
 async def _follow_commands(lines: asyncio.StreamReader, plan: LoadPlan, producer: Producer) -> None:
     """Add jobs until `stop adding`, and return at the end of the input."""
-    adding = asyncio.create_task(producer.run() if plan.rate else asyncio.sleep(0))
+    producer_task = asyncio.create_task(producer.run() if plan.rate else asyncio.sleep(0))
     _print("ready")
     line = await lines.readline()
-    adding.cancel()
+    producer_task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
-        await adding
-    await producer.settle()
+        await producer_task
+    await producer.drain_and_close()
     _print("added")
     while line not in {b"", END}:
         line = await lines.readline()

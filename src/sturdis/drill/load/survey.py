@@ -30,12 +30,12 @@ def pending(link: Link, prefix: str, names: Sequence[str]) -> int:
     Raises:
         TargetError: The server does not answer, or refuses the commands.
     """
-    counting = [Queue(prefix, name).counting() for name in names]
-    *_queued, results = link.call_all([("MULTI",), *chain(*counting), ("EXEC",)])
+    count_commands = [Queue(prefix, name).build_count_commands() for name in names]
+    *_queued, results = link.call_all([("MULTI",), *chain(*count_commands), ("EXEC",)])
     if not isinstance(results, tuple):
         raise _refused(text(results))
     sizes = iter(results)
-    counts = (counted([next(sizes) for _ in commands])[0] for commands in counting)
+    counts = (counted([next(sizes) for _ in commands])[0] for commands in count_commands)
     return sum(map(unfinished, counts))
 
 
@@ -46,7 +46,7 @@ def take(address: Address, prefix: str, names: Sequence[str]) -> Survey:
         TargetError: The server does not respond, or rejects the commands.
         AccessError: Authentication failed.
     """
-    at = clock.now_ms()
+    started_at = clock.now_ms()
     queues = [Queue(prefix, name) for name in names]
     try:
         with Link(address) as link:
@@ -57,19 +57,19 @@ def take(address: Address, prefix: str, names: Sequence[str]) -> Survey:
             ]
     except RefusedError as error:
         raise _refused(str(error)) from error
-    return Survey(at, tuple(jobs))
+    return Survey(started_at, tuple(jobs))
 
 
 def _jobs(link: Link, queue: Queue, ids: JobIds) -> Iterator[SurveyedJob]:
-    state_of = {job: state for state in JobState for job in ids.states.get(state.value, ())}
-    known = sorted(job for job in ids.hashes if b":" not in job)
-    hashes = ask(link, (("HMGET", queue.key(job), *FIELDS) for job in known))
-    for job, fields in zip(known, hashes, strict=True):
+    state_by_id = {job: state for state in JobState for job in ids.states.get(state.value, ())}
+    job_ids = sorted(job for job in ids.hashes if b":" not in job)
+    hashes = ask(link, (("HMGET", queue.key(job), *FIELDS) for job in job_ids))
+    for job, fields in zip(job_ids, hashes, strict=True):
         if not isinstance(fields, tuple):
             continue
         data, reason, starts, stalls = ("" if field is None else text(field) for field in fields)
         if uuid := _uuid(data):
-            state = state_of.get(job, JobState.ORPHAN)
+            state = state_by_id.get(job, JobState.ORPHAN)
             yield SurveyedJob(uuid, text(job), state, reason, int(starts or 0), int(stalls or 0))
 
 

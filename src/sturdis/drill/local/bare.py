@@ -36,12 +36,12 @@ class Workshop:
         folder = self.folder / name
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / "process.log").open("ab") as log:
-            started = process.start(command, folder, log, ())
-        step = self.journal.note(EndProcess(started.pid, journals.started(started.pid)))
-        self.stack.callback(self.journal.undone, step)
-        self.stack.callback(started.wait)
-        self.stack.callback(started.kill)
-        return started
+            child = process.start(command, folder, log, ())
+        step = self.journal.note(EndProcess(child.pid, journals.started(child.pid)))
+        self.stack.callback(self.journal.mark_undone, step)
+        self.stack.callback(child.wait)
+        self.stack.callback(child.kill)
+        return child
 
 
 class BareServer:
@@ -65,11 +65,11 @@ class BareServer:
     ) -> None:
         self.port = port or ports.free_port()
         self.address = Address(ports.LOOPBACK, self.port, password=password)
-        where = ["--bind", ports.LOOPBACK, "--port", str(self.port)]
-        login = ["--requirepass", password, "--masterauth", password] if password else []
-        self._process = workshop.start([workshop.program, *settings, *where, *login], name)
+        bind_args = ["--bind", ports.LOOPBACK, "--port", str(self.port)]
+        auth_args = ["--requirepass", password, "--masterauth", password] if password else []
+        self._process = workshop.start([workshop.program, *settings, *bind_args, *auth_args], name)
 
-    def answers(self) -> bool:
+    def is_responsive(self) -> bool:
         """Return whether the server answers PING, which implies that it has loaded its data."""
         try:
             return self.call("PING") == b"PONG"
@@ -82,10 +82,10 @@ class BareServer:
         Raises:
             SturdisError: It does not answer.
         """
-        with Link(self.address) as link:
-            return link.call(*words)
+        with Link(self.address) as conn:
+            return conn.call(*words)
 
-    def refuses(self, *words: str | int) -> bool:
+    def is_command_rejected(self, *words: str | int) -> bool:
         """Send a command, and return whether the reply is an error."""
         return isinstance(self.call(*words), ErrorReply)
 

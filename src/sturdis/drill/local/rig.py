@@ -99,7 +99,7 @@ class Rig(AbstractContextManager["Rig"]):
         self._round = 0
         self._client: LocalServer | None = None
         with ExitStack() as stack:
-            self.data = self._make_data_place(folder / "data", stack)
+            self.data = self._set_up_resource_limits(folder / "data", stack)
             self._folder = stack.enter_context(
                 contextlib.closing(data_folder.open_folder(self.data))
             )
@@ -117,7 +117,7 @@ class Rig(AbstractContextManager["Rig"]):
             raise not_served("it was never started")
         return self._process.pid
 
-    def increment(self) -> Path:
+    def find_last_incremental_aof(self) -> Path:
         """Return the path of the server's last incremental AOF.
 
         Raises:
@@ -130,7 +130,7 @@ class Rig(AbstractContextManager["Rig"]):
         except (OSError, IndexError, manifest.ManifestError) as error:
             raise not_served(f"cannot find its incremental AOF file ({error})") from error
 
-    def use(self, server: str) -> None:
+    def set_binary(self, server: str) -> None:
         """Switch binaries for the next start, after the same version check as `sturdis up`.
 
         Raises:
@@ -138,7 +138,7 @@ class Rig(AbstractContextManager["Rig"]):
             DataError: `data.newer_server`.
         """
         candidate = servers.choose(binaries.offers(server, None)).server
-        servers.refuse_unreadable(candidate, self._folder.record())
+        servers.refuse_unreadable(candidate, self._folder.load_record())
         self.server = candidate
 
     def configure(self, **settings: str) -> None:
@@ -168,7 +168,7 @@ class Rig(AbstractContextManager["Rig"]):
             require_whole_units(before)
         environ = self.shim.environ() if self.shim else {}
         if self.shim:
-            self.shim.settle(durable=False)
+            self.shim.refresh_records(durable=False)
         limits = _limits(self.cgroup, self.plan.file_limit, environ)
         command = [*limits, self.server.path, str(self._folder.conf)]
         with self._folder.open_log(again=self._round > 0) as log:
@@ -176,27 +176,29 @@ class Rig(AbstractContextManager["Rig"]):
             self._process = process.start(command, self.data, log, [lock])
         step = EndProcess(self.pid, journals.started(self.pid))
         self._process_step = self.journal.note(step)
-        return self.wait_until_served() if wait else Served(CLOCK.now(), self._round, self.pid)
+        return self.wait_until_ready() if wait else Served(CLOCK.now(), self._round, self.pid)
 
-    def wait_until_served(self, seconds: float = SERVED_WITHIN) -> Served:
+    def wait_until_ready(self, seconds: float = SERVED_WITHIN) -> Served:
         """Wait until the most recently started server has loaded its data.
 
         Raises:
             DrillError: `drill.not_served`, with the end of its log.
         """
         deadline = time.monotonic() + seconds
-        while not self._serves():
+        while not self._is_ready():
             if time.monotonic() > deadline:
-                raise not_served(f"it did not respond within {seconds:.0f}s: {self.log_end()}")
-            if (status := self._status_within(POLL_SECONDS)) is not None:
-                raise not_served(f"it exited with code {status}: {self.log_end()}")
-        at = CLOCK.now()
-        self._folder.remember(binaries.record(self.server))
+                raise not_served(
+                    f"it did not respond within {seconds:.0f}s: {self.read_log_tail()}"
+                )
+            if (status := self._wait_for_exit(POLL_SECONDS)) is not None:
+                raise not_served(f"it exited with code {status}: {self.read_log_tail()}")
+        ready_at = CLOCK.now()
+        self._folder.save_record(binaries.record(self.server))
         if self._client is None:
             self._client = LocalServer(self.address, lambda: self.pid)
         elif self._client.pid != self.pid:
-            self._client.wait_until_served(self._round, seconds)
-        return Served(at, self._round, self.pid)
+            self._client.wait_until_ready(self._round, seconds)
+        return Served(ready_at, self._round, self.pid)
 
     def kill(self, number: int) -> Killed:
         """Simulate a container crash in round `number` by killing the server, then its children.
@@ -208,17 +210,17 @@ class Rig(AbstractContextManager["Rig"]):
             raise not_served("it never responded")
         killed = self._client.kill(number)
         self._round = number
-        self.end_all()
+        self.kill_process_group()
         return killed
 
-    def end_all(self) -> None:
+    def kill_process_group(self) -> None:
         """Kill the server and its children, without sampling its fsync state first."""
         if self._process is None:
             return
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
-        self.journal.undone(self._process_step)
+        self.journal.mark_undone(self._process_step)
 
     def stop(self) -> int:
         """Shut the server down with SIGTERM, so that it flushes; return its exit status."""
@@ -226,7 +228,7 @@ class Rig(AbstractContextManager["Rig"]):
             return 0
         self._process.terminate()
         status = self._process.wait()
-        self.journal.undone(self._process_step)
+        self.journal.mark_undone(self._process_step)
         return status
 
     def freeze(self) -> int:
@@ -248,11 +250,11 @@ class Rig(AbstractContextManager["Rig"]):
         """Return the INFO fields, or an empty dict if the server does not respond."""
         return dict(self._client.info()) if self._client else {}
 
-    def as_healed(self) -> HealTarget:
+    def to_heal_target(self) -> HealTarget:
         """Return the server as a target of `doctor --heal`, to check or repair refused writes."""
         return HealTarget(self.address, "the drill's server")
 
-    def log_end(self) -> str:
+    def read_log_tail(self) -> str:
         """Return the end of the server's log, as one line."""
         try:
             words = self._folder.log.read_bytes().decode(errors="replace").split()
@@ -263,7 +265,7 @@ class Rig(AbstractContextManager["Rig"]):
     def __exit__(self, *_error: object) -> None:
         self._stack.close()
 
-    def _make_data_place(self, data: Path, stack: ExitStack) -> Path:
+    def _set_up_resource_limits(self, data: Path, stack: ExitStack) -> Path:
         if self.plan.small_disk is not None:
             step = _mount_small_disk(data, self.plan.small_disk, self.journal)
             stack.callback(_unmount_small_disk, data, step, self.journal)
@@ -273,15 +275,15 @@ class Rig(AbstractContextManager["Rig"]):
             stack.callback(self.journal.undo, step)
         return data
 
-    def _serves(self) -> bool:
-        place = ports.ProbeAddress(self.address.host, self.address.port, self._folder.conf)
+    def _is_ready(self) -> bool:
+        address = ports.ProbeAddress(self.address.host, self.address.port, self._folder.conf)
         try:
-            info = ports.server_info(place)
+            info = ports.server_info(address)
         except (OSError, ValueError):
             return False
         return info.get("process_id") == str(self.pid) and info.get("loading") == "0"
 
-    def _status_within(self, seconds: float) -> int | None:
+    def _wait_for_exit(self, seconds: float) -> int | None:
         if self._process is None:
             return None
         try:
@@ -293,7 +295,7 @@ class Rig(AbstractContextManager["Rig"]):
         if self._client is not None:
             self._client.close()
         with contextlib.suppress(SturdisError):
-            self.end_all()
+            self.kill_process_group()
         if self.shim is not None:
             self.shim.close()
 
@@ -310,15 +312,15 @@ def require_whole_units(before: Mapping[Path, bytes]) -> None:
     Raises:
         DrillError: `drill.cut_too_far`.
     """
-    for path, whole in before.items():
+    for path, intact_data in before.items():
         if not path.exists():  # The AOF check deletes files not in the manifest.
             continue
         content = path.read_bytes()
-        if not content.startswith(whole):
+        if not content.startswith(intact_data):
             raise DrillError(
                 "drill.cut_too_far",
                 "the startup AOF check removed more than the incomplete write",
-                why=f"{path.name} was intact up to byte {len(whole)}, but its size is now "
+                why=f"{path.name} was intact up to byte {len(intact_data)}, but its size is now "
                 f"{len(content)}",
                 do=f"keep {path.parent.parent}, whose cut/ directory contains the removed bytes",
             )
@@ -389,16 +391,16 @@ def _limits(
 
     When running as root, drop CAP_SYS_RESOURCE so that the server cannot raise its own file limit.
     """
-    words: list[str] = []
+    args: list[str] = []
     if cgroup is not None:
-        words += ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(cgroup / "cgroup.procs")]
+        args += ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(cgroup / "cgroup.procs")]
     if file_limit is not None:
         if os.geteuid() == 0 and shutil.which("setpriv"):
-            words += ["setpriv", "--bounding-set=-sys_resource", "--inh-caps=-sys_resource", "--"]
-        words += ["prlimit", f"--nofile={file_limit}:{file_limit}", "--"]
+            args += ["setpriv", "--bounding-set=-sys_resource", "--inh-caps=-sys_resource", "--"]
+        args += ["prlimit", f"--nofile={file_limit}:{file_limit}", "--"]
     if environ:
-        words += ["env", *(f"{name}={value}" for name, value in environ.items())]
-    return words
+        args += ["env", *(f"{name}={value}" for name, value in environ.items())]
+    return args
 
 
 def lacking(what: str, why: str) -> DrillError:

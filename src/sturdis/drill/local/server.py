@@ -73,33 +73,33 @@ class FsyncWatch(AbstractContextManager["FsyncWatch"]):
 
     def __init__(self, address: Address) -> None:
         self._link: Link | None = None
-        self._seen = FsyncSample()
+        self._latest_sample = FsyncSample()
         commands: list[Command] = [("EVAL", SAMPLE, 0), ("WAIT", 1, 1)]
         with suppress(SturdisError):
             self._link = Link(address, reply_seconds=REPLY_SECONDS)
             self._link.send(*commands * SAMPLES)
-            self._seen = fsync_sample(self._link.receive())
+            self._latest_sample = fsync_sample(self._link.receive())
 
-    def last(self) -> FsyncSample:
+    def read_last_sample(self) -> FsyncSample:
         """Return the last sample before the server was killed.
 
         The sample is empty if the server never replied, or if the samples ran out before the kill.
         """
-        first, last = self._seen.delayed, self._last()
+        first, last = self._latest_sample.delayed, self._drain_samples()
         if first is None or last.delayed is None:
             return last
         return replace(last, late=last.delayed - first)
 
-    def _last(self) -> FsyncSample:
+    def _drain_samples(self) -> FsyncSample:
         if self._link is None:
             return FsyncSample()
         try:
             for number in range(2 * SAMPLES - 1):
                 reply = self._link.receive()
                 if number % 2:
-                    self._seen = fsync_sample(reply)
+                    self._latest_sample = fsync_sample(reply)
         except SturdisError:
-            return self._seen
+            return self._latest_sample
         return FsyncSample()
 
     def __exit__(self, *_error: object) -> None:
@@ -112,7 +112,7 @@ def fsync_sample(reply: Reply) -> FsyncSample:
 
     A server with the AOF off counts as having no delayed or pending fsync.
     """
-    *fields, at = reply if isinstance(reply, tuple) else (b"", b"", b"", None)
+    *fields, time_reply = reply if isinstance(reply, tuple) else (b"", b"", b"", None)
     enabled, delayed, pending = (
         field.decode() if isinstance(field, bytes) else "" for field in fields
     )
@@ -120,7 +120,7 @@ def fsync_sample(reply: Reply) -> FsyncSample:
         return FsyncSample(0, pending=False)
     if not delayed or not pending:
         return FsyncSample()
-    return FsyncSample(int(delayed), pending=pending != "0", at=_milliseconds(at))
+    return FsyncSample(int(delayed), pending=pending != "0", at=_milliseconds(time_reply))
 
 
 def _milliseconds(reply: Reply) -> int | None:
@@ -150,14 +150,14 @@ class LocalServer(AbstractContextManager["LocalServer"]):
 
     def __init__(self, address: Address, owned: Callable[[], int | None]) -> None:
         self._address = address
-        self._owned = owned
+        self._get_supervised_pid = owned
         self._link = ReconnectingLink(address)
-        self._started = ""
+        self._start_time = ""
         self._answered_at = 0
         self.pid = 0
         """The server's process id, as last seen."""
         try:
-            self.wait_until_served(0, POLL_SECONDS)
+            self.wait_until_ready(0, POLL_SECONDS)
         except DrillError:
             self.close()
             raise
@@ -171,21 +171,21 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         """
         if int(self.info().get("process_id", self.pid)) != self.pid:
             raise _not_served(f"a different process responded before kill {number}")
-        with FsyncWatch(self._address) as watch:
-            at = CLOCK.now()
-            if journal.started(self.pid) != self._started:
+        with FsyncWatch(self._address) as monitor:
+            killed_at = CLOCK.now()
+            if journal.started(self.pid) != self._start_time:
                 raise _not_served(f"it exited unexpectedly before kill {number}")
-            if self._owned() != self.pid:
+            if self._get_supervised_pid() != self.pid:
                 raise _not_ours(self._address, self.pid)
             try:
                 os.kill(self.pid, signal.SIGKILL)
             except ProcessLookupError as error:
                 raise _not_served(f"it exited unexpectedly before kill {number}") from error
-            last = watch.last()
+            sample = monitor.read_last_sample()
         return Killed(
-            at, number, self.pid, last.delayed, last.pending,
-            late_fsyncs=last.late, fsyncs_seen_at=last.at,
-            answered_at=max(self._answered_at, last.at or 0),
+            killed_at, number, self.pid, sample.delayed, sample.pending,
+            late_fsyncs=sample.late, fsyncs_seen_at=sample.at,
+            answered_at=max(self._answered_at, sample.at or 0),
         )  # fmt: skip
 
     def close(self) -> None:
@@ -204,7 +204,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         self._answered_at = CLOCK.now()
         return replies.parse(reply.decode(errors="replace")) if isinstance(reply, bytes) else {}
 
-    def wait_until_served(self, number: int, seconds: float) -> Served:
+    def wait_until_ready(self, number: int, seconds: float) -> Served:
         """Wait until a new server process answers and has loaded its data.
 
         Raises:
@@ -215,21 +215,25 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         while True:
             info = self.info()
             pid = int(info.get("process_id", self.pid))
-            serves = pid != self.pid and info.get("loading") == "0"
-            if serves and self._owned() == pid and (started := journal.started(pid)):
-                self.pid, self._started = pid, started
+            is_ready = pid != self.pid and info.get("loading") == "0"
+            if (
+                is_ready
+                and self._get_supervised_pid() == pid
+                and (start_time := journal.started(pid))
+            ):
+                self.pid, self._start_time = pid, start_time
                 return Served(CLOCK.now(), number, pid)
             if time.monotonic() > deadline:
-                if serves:
+                if is_ready:
                     raise _not_ours(self._address, pid)
                 raise _not_served(f"it did not respond within {seconds:.0f}s after kill {number}")
             CLOCK.wait(POLL_SECONDS)
 
 
-def _not_served(when: str) -> DrillError:
+def _not_served(reason: str) -> DrillError:
     return DrillError(
         "drill.not_served",
-        f"the server was not available for the drill: {when}",
+        f"the server was not available for the drill: {reason}",
         why="the server must keep running until each kill, and a new process must respond to "
         "INFO afterward",
         do="check the server's log in its data directory",
@@ -252,10 +256,10 @@ def server_of_up(address: Address) -> int | None:
     Return None if there is no such local server, or if the process is not listening on the port.
     The registry may be shared with another container, whose PIDs are not valid here.
     """
-    for up in running.find():
-        if up.at.drills and address.reaches(up.at.host, up.at.port):
-            pid = _last_server(Path(up.at.data))
-            if pid is not None and survey.listens(pid, up.at.port):
+    for instance in running.find():
+        if instance.at.drills and address.points_to(instance.at.host, instance.at.port):
+            pid = _last_server(Path(instance.at.data))
+            if pid is not None and survey.listens(pid, instance.at.port):
                 return pid
     return None
 

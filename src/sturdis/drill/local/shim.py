@@ -113,19 +113,19 @@ class Shim:
             "STURDIS_SHIM_FOLDER": str(self._data),
         }
 
-    def slow_down(self, least: float, most: float, seed: int) -> None:
+    def set_fsync_delay(self, least: float, most: float, seed: int) -> None:
         """Delay each fsync by a random `least` to `most` seconds; two zeros turn this off."""
-        self._put(SwitchWord.DICE, seed & (1 << 62) - 1)
-        self._put(SwitchWord.LEAST_DELAY, round(least * SECOND))
-        self._put(SwitchWord.MOST_DELAY, round(most * SECOND))
+        self._write_field(SwitchWord.DICE, seed & (1 << 62) - 1)
+        self._write_field(SwitchWord.LEAST_DELAY, round(least * SECOND))
+        self._write_field(SwitchWord.MOST_DELAY, round(most * SECOND))
 
-    def fail(self, count: int) -> None:
+    def fail_next_fsyncs(self, count: int) -> None:
         """Make the next `count` fsyncs of incremental AOFs fail with EIO."""
-        self._put(SwitchWord.FAILURES, count)
+        self._write_field(SwitchWord.FAILURES, count)
 
     def set_clock(self, ahead: float) -> None:
         """Set the server's clock `ahead` seconds ahead of the machine's."""
-        self._put(SwitchWord.OFFSET, round(ahead * SECOND))
+        self._write_field(SwitchWord.OFFSET, round(ahead * SECOND))
 
     def count(self, word: SwitchWord) -> int:
         """Return a header field of the control file, such as the number of completed fsyncs."""
@@ -139,29 +139,40 @@ class Shim:
 
     def longest_fsync(self) -> float:
         """Return the longest fsync duration in seconds, including any fsync in progress."""
-        waits = [record.under_way for record in self.covered().values() if record.under_way]
+        start_times = [
+            record.under_way for record in self.read_fsync_records().values() if record.under_way
+        ]
         now = time.time()
-        return max([self.count(SwitchWord.LONGEST) / SECOND, *(now - began for began in waits)])
+        return max(
+            [
+                self.count(SwitchWord.LONGEST) / SECOND,
+                *(now - started_at for started_at in start_times),
+            ]
+        )
 
-    def under_way(self) -> bool:
+    def is_fsync_in_progress(self) -> bool:
         """Return whether an fsync of an incremental AOF is in progress."""
-        return any(record.under_way and record.increment for record in self.covered().values())
+        return any(
+            record.under_way and record.increment for record in self.read_fsync_records().values()
+        )
 
-    def covered(self) -> Mapping[tuple[int, int], FsyncRecord]:
+    def read_fsync_records(self) -> Mapping[tuple[int, int], FsyncRecord]:
         """Return the fsync state of each file, by device and inode."""
         records = {}
-        for offset in self._slots():
-            device, inode, synced, began, under_way, increment = SLOT.unpack_from(self._map, offset)
+        for offset in self._iter_slot_offsets():
+            device, inode, synced, started_at, pending_since, increment = SLOT.unpack_from(
+                self._map, offset
+            )
             if inode:
                 records[device, inode] = FsyncRecord(
                     max(0, synced),
-                    began / SECOND if began else None,
-                    under_way / SECOND if under_way else None,
+                    started_at / SECOND if started_at else None,
+                    pending_since / SECOND if pending_since else None,
                     bool(increment),
                 )
         return records
 
-    def changes(self) -> list[NameChange]:
+    def read_unsynced_changes(self) -> list[NameChange]:
         """Return the directory changes that are not yet fsynced, in order."""
         last, durable = self.count(SwitchWord.CHANGES), self.count(SwitchWord.DURABLE)
         first = HEADER * WORD.size + SLOTS * SLOT.size
@@ -178,7 +189,7 @@ class Shim:
                 changes.append(NameChange(NameChangeKind(kind), _text(before), _text(after), link))
         return changes
 
-    def settle(self, *, durable: bool) -> None:
+    def refresh_records(self, *, durable: bool) -> None:
         """Update the fsync records after files were truncated or deleted.
 
         The server must not be running.
@@ -191,17 +202,19 @@ class Shim:
             if path.is_file():
                 stat = path.stat()
                 sizes[stat.st_dev, stat.st_ino] = stat.st_size
-        for offset in self._slots():
-            device, inode, synced, began, _under_way, increment = SLOT.unpack_from(
+        for offset in self._iter_slot_offsets():
+            device, inode, synced, started_at, _under_way, increment = SLOT.unpack_from(
                 self._map, offset
             )
             if (size := sizes.get((device, inode))) is None:  # Deleted, so the inode may be reused.
-                synced, began, size = -1, 0, 0
+                synced, started_at, size = -1, 0, 0
             synced_now = size if durable else min(synced, size)
             if inode:
-                SLOT.pack_into(self._map, offset, device, inode, synced_now, began, 0, increment)
+                SLOT.pack_into(
+                    self._map, offset, device, inode, synced_now, started_at, 0, increment
+                )
         if durable:
-            self._put(SwitchWord.DURABLE, self.count(SwitchWord.CHANGES))
+            self._write_field(SwitchWord.DURABLE, self.count(SwitchWord.CHANGES))
             for link in self._path.parent.glob(f"{self._path.name}.kept.*"):
                 link.unlink()
 
@@ -209,11 +222,11 @@ class Shim:
         """Unmap the file."""
         self._map.close()
 
-    def _slots(self) -> Iterator[int]:
+    def _iter_slot_offsets(self) -> Iterator[int]:
         first = HEADER * WORD.size
         return iter(range(first, first + SLOTS * SLOT.size, SLOT.size))
 
-    def _put(self, word: SwitchWord, value: int) -> None:
+    def _write_field(self, word: SwitchWord, value: int) -> None:
         WORD.pack_into(self._map, word * WORD.size, value)
 
 
@@ -225,14 +238,14 @@ def library() -> Path:
     """
     source = SOURCE.read_bytes()
     cache = platformdirs.user_cache_path("sturdis") / "shim"
-    compiled = cache / f"{hashlib.sha256(source).hexdigest()[:16]}.so"
-    if not compiled.exists():
+    library_path = cache / f"{hashlib.sha256(source).hexdigest()[:16]}.so"
+    if not library_path.exists():
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=cache) as folder:
-            new = Path(folder) / compiled.name
-            _compile(new)
-            new.replace(compiled)
-    return compiled
+            temp_path = Path(folder) / library_path.name
+            _compile(temp_path)
+            temp_path.replace(library_path)
+    return library_path
 
 
 def _compile(output: Path) -> None:

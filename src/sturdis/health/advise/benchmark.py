@@ -51,12 +51,12 @@ def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
             exited or processed no jobs (`server.exited`).
     """
     server = servers.choose(binaries.offers(asked, None)).server
-    settings = [word for name, value in _settings(link) for word in (f"--{name}", value)]
+    settings = [arg for name, value in _settings(link) for arg in (f"--{name}", value)]
     with tempfile.TemporaryDirectory(prefix="sturdis-advise-") as name:
         folder = Path(name)
         try:
-            with scratch.serving(server.path, folder, settings) as (scratch_link, address):
-                return _measure(scratch_link, address, folder, server, data_bytes)
+            with scratch.serving(server.path, folder, settings) as (temp_conn, address):
+                return _measure(temp_conn, address, folder, server, data_bytes)
         except (EndedError, OSError) as error:
             raise _not_measured(server, str(error)) from error
 
@@ -87,25 +87,25 @@ def _measure(
     with (folder / "load.log").open("wb") as log:
         load = process.start([*process.RUN_MODULE, LOAD, *arguments], folder, log, ())
         try:
-            done = _wait(link)
+            completed = _wait(link)
         finally:
             load.kill()
             load.wait()
-    if not done:
+    if not completed:
         last_line = (folder / "load.log").read_text(errors="replace").strip().splitlines()[-1:]
         raise _not_measured(
             server, ": ".join((f"no job was completed in {SECONDS:.0f}s", *last_line))
         )
-    return Benchmark(str(server), done, data_bytes, _processor(link) - before)
+    return Benchmark(str(server), completed, data_bytes, _processor(link) - before)
 
 
 def _wait(link: Link) -> int:
     """Wait for all jobs to complete or time out, and return the number completed."""
-    end, pause = time.monotonic() + SECONDS, threading.Event()
+    deadline, pause = time.monotonic() + SECONDS, threading.Event()
     while True:
-        done = count(link.call("ZCARD", COMPLETED))
-        if done >= JOBS or time.monotonic() > end:
-            return done
+        completed = count(link.call("ZCARD", COMPLETED))
+        if completed >= JOBS or time.monotonic() > deadline:
+            return completed
         pause.wait(POLL_SECONDS)
 
 

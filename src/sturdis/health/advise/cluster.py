@@ -13,10 +13,10 @@ from sturdis.health.advise.workload import CommandUse, Workload
 def total_load(loads: Sequence[Workload]) -> Workload:
     """Sum the rates of all masters, taking CPU usage from the busiest one."""
     calls: Counter[str] = Counter()
-    spent: Counter[str] = Counter()
-    for use in (use for load in loads for use in load.mix):
-        calls[use.name] += use.calls
-        spent[use.name] += use.microseconds
+    microseconds: Counter[str] = Counter()
+    for usage in (usage for load in loads for usage in load.mix):
+        calls[usage.name] += usage.calls
+        microseconds[usage.name] += usage.microseconds
     return replace(
         max(loads, key=lambda load: load.processor or 0.0),
         queues=sum(load.queues for load in loads),
@@ -26,26 +26,30 @@ def total_load(loads: Sequence[Workload]) -> Workload:
         kept=sum(load.kept for load in loads),
         commands=sum(load.commands for load in loads),
         growth=sum(load.growth for load in loads),
-        mix=tuple(CommandUse(name, calls[name], time) for name, time in spent.most_common()),
+        mix=tuple(CommandUse(name, calls[name], time) for name, time in microseconds.most_common()),
     )
 
 
 def tightest_rooms(rooms: Mapping[str, Sequence[Room]]) -> tuple[Room, ...]:
     """Return each resource's lowest headroom, since a queue cannot span masters."""
-    named = (
-        replace(room, seen=f"{master}: {room.seen}") for master in rooms for room in rooms[master]
+    labeled_headrooms = (
+        replace(headroom, seen=f"{master}: {headroom.seen}")
+        for master in rooms
+        for headroom in rooms[master]
     )
-    tightest: dict[str, Room] = {}
-    for room in sorted(named, key=lambda room: (room.times is None, room.times or 0.0)):
-        tightest.setdefault(room.name, room)
-    return tuple(tightest.values())
+    lowest_by_resource: dict[str, Room] = {}
+    for headroom in sorted(
+        labeled_headrooms, key=lambda headroom: (headroom.times is None, headroom.times or 0.0)
+    ):
+        lowest_by_resource.setdefault(headroom.name, headroom)
+    return tuple(lowest_by_resource.values())
 
 
 def all_tips(tips: Mapping[str, Sequence[Tip]]) -> tuple[Tip, ...]:
     """Deduplicate the tips, labeling each with the masters it applies to."""
     masters: dict[Tip, list[str]] = {}
-    for master, its_tips in tips.items():
-        for tip in its_tips:
+    for master, master_tips in tips.items():
+        for tip in master_tips:
             masters.setdefault(tip, []).append(master)
     return tuple(
         replace(tip, seen=f"{', '.join(names)}: {tip.seen}") for tip, names in masters.items()

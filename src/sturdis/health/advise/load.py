@@ -24,16 +24,16 @@ async def run(socket: str, jobs: int, data_bytes: int) -> None:
     async def process(_job: Job, _token: str) -> None:
         pass
 
-    def connection() -> Redis:
+    def connect() -> Redis:
         return Redis(unix_socket_path=socket, decode_responses=True)
 
-    queue = Queue(QUEUE, {"connection": connection()})
-    options = {"connection": connection(), "autorun": False, "concurrency": AT_ONCE}
-    working = asyncio.ensure_future(Worker(QUEUE, process, options).run())
+    queue = Queue(QUEUE, {"connection": connect()})
+    options = {"connection": connect(), "autorun": False, "concurrency": AT_ONCE}
+    worker_task = asyncio.ensure_future(Worker(QUEUE, process, options).run())
     data = {"data": "x" * data_bytes}
     for _batch in range(0, jobs, AT_ONCE):
         await asyncio.gather(*(queue.add("job", data) for _ in range(AT_ONCE)))
-    await working
+    await worker_task
 
 
 if __name__ == "__main__":

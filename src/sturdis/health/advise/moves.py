@@ -123,7 +123,9 @@ def helping(found: Sequence[Room], *, is_cluster: bool = False) -> tuple[Move, .
     """Return the scaling options that relieve the first bottleneck."""
     bottleneck = room.first(found)
     moves = (MOVES[0], MORE_MASTERS) if is_cluster else MOVES
-    return tuple(move for move in moves if bottleneck is not None and bottleneck.name in move.helps)
+    return tuple(
+        option for option in moves if bottleneck is not None and bottleneck.name in option.helps
+    )
 
 
 def judge(
@@ -140,7 +142,7 @@ def judge(
             None,
             "Cannot estimate capacity: the server does not report any of the required metrics.",
         )
-    if coverage.lacks_nodes and bottleneck.times >= COMFORTABLE:
+    if coverage.has_missing_nodes and bottleneck.times >= COMFORTABLE:
         return Verdict(
             None,
             (
@@ -149,27 +151,27 @@ def judge(
             ),
         )
     if not load.added and not load.finished:
-        among = "" if coverage.is_complete else " in the queues that were found"
+        scope = "" if coverage.is_complete else " in the queues that were found"
         return Verdict(
             None,
             (
                 "Cannot estimate capacity: no jobs were added or finished in "
-                f"{load.seconds:.0f}s{among}. Run the command during a busy period, or measure for "
+                f"{load.seconds:.0f}s{scope}. Run the command during a busy period, or measure for "
                 "longer with --seconds."
             ),
         )
     options = helping(found, is_cluster=coverage.nodes > 1)
-    times, names = shown(bottleneck.times), ", or ".join(move.to for move in options)
+    multiple, names = shown(bottleneck.times), ", or ".join(option.to for option in options)
     if bottleneck.times >= COMFORTABLE:
         return Verdict(
             stay=True,
-            text=f"No need to scale: capacity is {times} the current load (limiting resource: "
+            text=f"No need to scale: capacity is {multiple} the current load (limiting resource: "
             f"{bottleneck.name}). When capacity drops below {COMFORTABLE:.0f}x, switch to "
             f"{names}.",
         )
     return Verdict(
         stay=False,
-        text=f"Time to scale up, because capacity is only {times} the current load (limiting "
+        text=f"Time to scale up, because capacity is only {multiple} the current load (limiting "
         f"resource: {bottleneck.name}). Apply any tuning tips first. If that is not enough, "
         f"switch to {names}.",
     )
@@ -177,7 +179,7 @@ def judge(
 
 def shown(times: float) -> str:
     """Format headroom as a multiple of the current load: `2.5x`, `over 100x`."""
-    most, exact = 100, 10
-    if times > most:
-        return f"over {most}x"
-    return f"{times:.1f}x" if times < exact else f"{times:.0f}x"
+    max_shown, decimal_limit = 100, 10
+    if times > max_shown:
+        return f"over {max_shown}x"
+    return f"{times:.1f}x" if times < decimal_limit else f"{times:.0f}x"

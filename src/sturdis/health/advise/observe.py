@@ -49,19 +49,19 @@ def observe(address: Address, pause: Callable[[], object]) -> Observed:
         TargetError: The server restarted in between (`target.lost`), or does not respond.
         RefusedError: The user is not allowed to read the queues.
     """
-    with Link(address) as link:
+    with Link(address) as conn:
         search = search_queues(
-            link, seconds=SEARCH_SECONDS, look_seconds=LOOK_SECONDS, one_node=True
+            conn, seconds=SEARCH_SECONDS, look_seconds=LOOK_SECONDS, one_node=True
         )
         snapshots = search.queues
-        data_bytes = _data_bytes(link, snapshots)
-        sizes = _sizes(link, snapshots)
-        first = Sample(time.monotonic(), _statistics(link), sizes)
+        data_bytes = _data_bytes(conn, snapshots)
+        sizes = _sizes(conn, snapshots)
+        first = Sample(time.monotonic(), _statistics(conn), sizes)
     pause()
-    with Link(address) as link:  # Reconnect, as the server may close idle connections.
+    with Link(address) as conn:  # Reconnect, as the server may close idle connections.
         # INFO comes first, so that it does not count our reads.
-        at, info = time.monotonic(), _statistics(link)
-        last = Sample(at, info, _sizes(link, snapshots))
+        sampled_at, info = time.monotonic(), _statistics(conn)
+        last = Sample(sampled_at, info, _sizes(conn, snapshots))
     if first.info.get("run_id") != last.info.get("run_id"):
         raise TargetError(
             "target.lost",
@@ -72,8 +72,8 @@ def observe(address: Address, pause: Callable[[], object]) -> Observed:
     return Observed(first, last, data_bytes, search.coverage.is_complete, search.coverage)
 
 
-def _statistics(link: Link) -> Mapping[str, str]:
-    return parse(text(ask(link, [("INFO", "all")])[0]))
+def _statistics(conn: Link) -> Mapping[str, str]:
+    return parse(text(ask(conn, [("INFO", "all")])[0]))
 
 
 def _by_database(
@@ -83,35 +83,35 @@ def _by_database(
         yield db, tuple(group)
 
 
-def _sizes(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, QueueSize]:
+def _sizes(conn: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, QueueSize]:
     sizes = {}
-    for db, in_db in _by_database(snapshots):
-        with keyspace.selected(link, db):
+    for db, db_snapshots in _by_database(snapshots):
+        with keyspace.selected(conn, db):
             commands = (
-                (("GET", snapshot.queue.key("id")), *snapshot.queue.counting())
-                for snapshot in in_db
+                (("GET", snapshot.queue.key("id")), *snapshot.queue.build_count_commands())
+                for snapshot in db_snapshots
             )
-            replies = ask_each(link, commands)
-        for snapshot, (counter, *counts) in zip(in_db, replies, strict=True):
+            replies = ask_each(conn, commands)
+        for snapshot, (counter, *counts) in zip(db_snapshots, replies, strict=True):
             is_held = snapshot.is_paused or snapshot.is_limited
             sizes[snapshot.queue] = QueueSize(count(counter), queues.counted(counts)[0], is_held)
     return sizes
 
 
-def _data_bytes(link: Link, snapshots: Sequence[QueueSnapshot]) -> int:
+def _data_bytes(conn: Link, snapshots: Sequence[QueueSnapshot]) -> int:
     sizes: list[int] = []
-    for db, in_db in _by_database(snapshots[:MEASURED]):
-        with keyspace.selected(link, db):
+    for db, db_snapshots in _by_database(snapshots[:MEASURED]):
+        with keyspace.selected(conn, db):
             commands = (
                 [("ZRANGE", snapshot.queue.key(part), -1, -1) for part in FINISHED]
-                for snapshot in in_db
+                for snapshot in db_snapshots
             )
             jobs = []
-            for snapshot, replies in zip(in_db, ask_each(link, commands), strict=True):
+            for snapshot, replies in zip(db_snapshots, ask_each(conn, commands), strict=True):
                 last_finished = [job for reply in replies for job in texts(reply)]
                 if snapshot.next_jobs:
                     jobs.append(snapshot.queue.key(snapshot.next_jobs[0]))
                 elif last_finished:
                     jobs.append(snapshot.queue.key(last_finished[0]))
-            sizes += map(count, ask(link, (("HSTRLEN", job, "data") for job in jobs)))
+            sizes += map(count, ask(conn, (("HSTRLEN", job, "data") for job in jobs)))
     return round(statistics.median(sizes)) if sizes else USUAL_BYTES

@@ -61,7 +61,7 @@ class Benchmark(Struct, frozen=True):
     """CPU seconds used by the thread that runs commands."""
 
     @property
-    def most(self) -> float:
+    def max_jobs_per_second(self) -> float:
         """Jobs per second that the server could add and process."""
         return FULL * self.jobs / max(self.processor, 1e-6)
 
@@ -77,7 +77,7 @@ def rooms(
         downtime: How long a restart may take, in seconds.
         benchmark: The throughput of a scratch server with the same settings, if measured.
     """
-    info = facts.seen_info
+    info = facts.info_or_empty
     resources = (
         _memory(facts, info, load),
         _processor(load),
@@ -87,16 +87,18 @@ def rooms(
         _disk(facts, info),
         _clients(info),
     )
-    return tuple(sorted(resources, key=lambda room: (room.times is None, room.times or 0.0)))
+    return tuple(
+        sorted(resources, key=lambda headroom: (headroom.times is None, headroom.times or 0.0))
+    )
 
 
-def _ratio(most: float, used: float) -> float:
-    return max(0.0, most) / max(used, 1e-9)
+def _ratio(capacity: float, used: float) -> float:
+    return max(0.0, capacity) / max(used, 1e-9)
 
 
 def _memory(facts: ServerFacts, info: Mapping[str, str], load: Workload) -> Room:
-    number = _numbers(info)
-    limit, limited_by = number("maxmemory"), "maxmemory"
+    get_number = _numbers(info)
+    limit, limited_by = get_number("maxmemory"), "maxmemory"
     if not limit and isinstance(facts.machine, Machine):
         available = facts.machine.memory_limit
         limit = 0 if isinstance(available, Unseen) else available * specs.MAXMEMORY_PERCENT // 100
@@ -105,40 +107,40 @@ def _memory(facts: ServerFacts, info: Mapping[str, str], load: Workload) -> Room
             "maxmemory is not set"
         )
     used = replies.counted_memory(info)
-    if not limit or not number("used_memory"):
+    if not limit or not get_number("used_memory"):
         why = (
             f"{human_bytes(used)} used, but maxmemory is not set and the machine's memory size is "
             "unknown"
         )
         return Room("memory", None, why)
-    empty = number("used_memory_startup")
+    baseline = get_number("used_memory_startup")
     evidence = f"{human_bytes(used)} of {human_bytes(limit)} ({limited_by})"
     free = FULL * limit - used
-    is_trend = load.falls_behind or load.seconds >= TREND_SECONDS
+    is_trend = load.is_backlog_growing or load.seconds >= TREND_SECONDS
     if is_trend and load.growth * MONTH > free > 0:
-        grown = human_bytes(round(load.growth * load.seconds))
+        growth = human_bytes(round(load.growth * load.seconds))
         evidence += (
-            f". The data grew by {grown} in {lasting(load.seconds)}. At that rate, memory is full "
+            f". The data grew by {growth} in {lasting(load.seconds)}. At that rate, memory is full "
             "in "
         )
         evidence += lasting(free / load.growth)
-    return Room("memory", _ratio(FULL * limit - empty, used - empty), evidence)
+    return Room("memory", _ratio(FULL * limit - baseline, used - baseline), evidence)
 
 
 def _benchmark(load: Workload, benchmark: Benchmark) -> Room:
     microseconds_per_job = 1e6 * benchmark.processor / benchmark.jobs
     data_size = human_bytes(benchmark.data_bytes)
     evidence = (
-        f"{load.finished:.0f} of {benchmark.most:.0f} jobs/s. On this machine, {benchmark.server} "
+        f"{load.finished:.0f} of {benchmark.max_jobs_per_second:.0f} jobs/s. On this machine, {benchmark.server} "
         f"takes {microseconds_per_job:.0f} µs per job with {data_size} of data"
     )
-    return Room("benchmark", _ratio(benchmark.most, load.finished), evidence)
+    return Room("benchmark", _ratio(benchmark.max_jobs_per_second, load.finished), evidence)
 
 
 def _processor(load: Workload) -> Room:
     if load.processor is None:
         return Room("processor", None, "INFO does not report CPU time")
-    used = max(load.processor, load.lasting or 0.0, load.in_scripts)
+    used = max(load.processor, load.lasting or 0.0, load.script_time_share)
     evidence = f"{100 * load.processor:.1f}% of the core that runs commands"
     if load.threads > 1:
         evidence = f"{100 * load.processor:.1f}% of one core, across {load.threads} threads"
@@ -148,15 +150,15 @@ def _processor(load: Workload) -> Room:
         evidence += f" (scripts ran for {100 * used:.1f}% of the time)"
     # One busy queue loads one thread, while many queues load all threads. INFO does not distinguish
     # these cases.
-    least, most = _ratio(FULL, used), _ratio(FULL * load.threads, used)
-    if least < COMFORTABLE <= most:
+    lower_bound, upper_bound = _ratio(FULL, used), _ratio(FULL * load.threads, used)
+    if lower_bound < COMFORTABLE <= upper_bound:
         return Room("processor", None, f"{evidence}. INFO does not report the load of each thread")
-    return Room("processor", least if least >= COMFORTABLE else most, evidence)
+    return Room("processor", lower_bound if lower_bound >= COMFORTABLE else upper_bound, evidence)
 
 
 def _restart(info: Mapping[str, str], downtime: float) -> Room:
-    number = _numbers(info)
-    size = number("aof_current_size") or number("used_memory_dataset")
+    get_number = _numbers(info)
+    size = get_number("aof_current_size") or get_number("used_memory_dataset")
     if not size:
         return Room("restart", None, "INFO does not report how much data a restart would load")
     seconds = size / LOAD_BYTES_PER_SECOND
@@ -173,26 +175,32 @@ def _fork(info: Mapping[str, str]) -> Iterator[Room]:
 
 
 def _disk(facts: ServerFacts, info: Mapping[str, str]) -> Room:
-    number = _numbers(info)
+    get_number = _numbers(info)
     if info.get("aof_enabled") != "1":
         return Room("disk", None, "the append-only file is off")
     free = facts.machine.disk_free if isinstance(facts.machine, Machine) else facts.machine
     if not isinstance(free, int):
         return Room("disk", None, free.reason)
-    file, data = number("aof_current_size"), number("aof_base_size", "used_memory_dataset")
-    evidence = f"{human_bytes(free)} free, and the append-only file uses {human_bytes(file)}"
-    return Room("disk", _ratio(free + file, COPIES * data), evidence)
+    aof_size, data_size = (
+        get_number("aof_current_size"),
+        get_number("aof_base_size", "used_memory_dataset"),
+    )
+    evidence = f"{human_bytes(free)} free, and the append-only file uses {human_bytes(aof_size)}"
+    return Room("disk", _ratio(free + aof_size, COPIES * data_size), evidence)
 
 
 def _clients(info: Mapping[str, str]) -> Room:
-    number = _numbers(info)
-    connected, most = number("connected_clients"), number("maxclients", "max_clients")
-    if not most:
+    get_number = _numbers(info)
+    connected, max_clients = (
+        get_number("connected_clients"),
+        get_number("maxclients", "max_clients"),
+    )
+    if not max_clients:
         return Room("connections", None, "INFO does not report maxclients")
     return Room(
         "connections",
-        _ratio(FULL * most, connected),
-        f"{connected:,} of {most:,} connections in use",
+        _ratio(FULL * max_clients, connected),
+        f"{connected:,} of {max_clients:,} connections in use",
     )
 
 
@@ -203,4 +211,4 @@ def _numbers(info: Mapping[str, str]) -> Callable[..., int]:
 
 def first(found: Sequence[Room]) -> Room | None:
     """Return the first bottleneck; None if no headroom is known."""
-    return next((room for room in found if room.times is not None), None)
+    return next((headroom for headroom in found if headroom.times is not None), None)

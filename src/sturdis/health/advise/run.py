@@ -69,73 +69,76 @@ def advise(
         SturdisError: As for `verify.run.call`; `target.not_allowed`: this user may not read the
             load; `server.…`, with `measure`.
     """
-    with reach(target, spec, reads_only=True) as reached:
-        observed, failures = _observe_masters(reached, seconds)
-        facts = {master: _facts(master, reached, has_spec=spec is not None) for master in observed}
+    with reach(target, spec, reads_only=True) as connected_server:
+        observations, failures = _observe_masters(connected_server, seconds)
+        facts = {
+            master: _facts(master, connected_server, has_spec=spec is not None)
+            for master in observations
+        }
         benchmark = None
         if measure:
-            first = next(iter(observed))
-            with Link(first) as link:
-                benchmark = benchmarks.run(link, observed[first].data_bytes, server)
-    loads, rooms, tips = [], {}, {}
-    for master, observation in observed.items():
+            first = next(iter(observations))
+            with Link(first) as conn:
+                benchmark = benchmarks.run(conn, observations[first].data_bytes, server)
+    loads, headroom_by_master, tips = [], {}, {}
+    for master, observation in observations.items():
         workload = between(observation.first, observation.last)
         loads.append(workload)
-        rooms[_name(master)] = room.rooms(facts[master], workload, downtime, benchmark)
+        headroom_by_master[_name(master)] = room.rooms(facts[master], workload, downtime, benchmark)
         tips[_name(master)] = tuning.tips(spec or Spec(), facts[master], workload)
-    if reached.kind == "cluster":
+    if connected_server.kind == "cluster":
         load = cluster.total_load(loads)
-        headroom, advised = cluster.tightest_rooms(rooms), cluster.all_tips(tips)
+        headroom, merged_tips = cluster.tightest_rooms(headroom_by_master), cluster.all_tips(tips)
     else:
-        (load,), (headroom,), (advised,) = loads, rooms.values(), tips.values()
-    coverage = _coverage(reached, observed, failures)
+        (load,), (headroom,), (merged_tips,) = loads, headroom_by_master.values(), tips.values()
+    coverage = _coverage(connected_server, observations, failures)
     complete = coverage.is_complete
-    is_replica = any(node.last.info.get("role") == "slave" for node in observed.values())
+    is_replica = any(node.last.info.get("role") == "slave" for node in observations.values())
     verdict = moves.judge(headroom, load, is_replica=is_replica, coverage=coverage)
-    return Advice(reached.name, load, headroom, advised, verdict, complete, benchmark, coverage)
+    return Advice(
+        connected_server.name, load, headroom, merged_tips, verdict, complete, benchmark, coverage
+    )
 
 
 def _coverage(
-    reached: Reached, observed: Mapping[Address, Observed], failures: Sequence[str]
+    server: Reached, observations: Mapping[Address, Observed], failures: Sequence[str]
 ) -> Coverage:
-    unlisted = sum("://" not in part for part in reached.unreached)
-    return of_nodes([node.coverage for node in observed.values()], failures, unlisted=unlisted)
+    unlisted = sum("://" not in part for part in server.unreached)
+    return of_nodes([node.coverage for node in observations.values()], failures, unlisted=unlisted)
 
 
-def _facts(master: Address, reached: Reached, *, has_spec: bool) -> ServerFacts:
-    return RedisTarget(master, reached.commands, read_only=True, has_spec=has_spec).observe()
+def _facts(master: Address, server: Reached, *, has_spec: bool) -> ServerFacts:
+    return RedisTarget(master, server.commands, read_only=True, has_spec=has_spec).observe()
 
 
 def _name(master: Address) -> str:
     return f"{master.host}:{master.port}"
 
 
-def _observe_masters(reached: Reached, seconds: float) -> tuple[dict[Address, Observed], list[str]]:
+def _observe_masters(server: Reached, seconds: float) -> tuple[dict[Address, Observed], list[str]]:
     """Measure all masters concurrently, and return the samples and any failure messages.
 
     Raises:
         TargetError: None answered, or `target.not_allowed`.
     """
-    ended = threading.Event()
-    observed, errors = {}, {}
-    with ThreadPoolExecutor(max(1, len(reached.masters))) as pool:
-        pause = partial(ended.wait, seconds)
-        futures = {
-            master: pool.submit(observe.observe, master, pause) for master in reached.masters
-        }
+    stop_event = threading.Event()
+    observations, errors = {}, {}
+    with ThreadPoolExecutor(max(1, len(server.masters))) as pool:
+        pause = partial(stop_event.wait, seconds)
+        futures = {master: pool.submit(observe.observe, master, pause) for master in server.masters}
         try:
             for master, future in futures.items():
                 try:
-                    observed[master] = future.result()
+                    observations[master] = future.result()
                 except (RefusedError, TargetError) as error:
                     errors[master] = error
         finally:
-            ended.set()  # Wake the threads early on Ctrl-C.
-    failures = [f"cannot reach {part} ({why})" for part, why in reached.unreached.items()]
-    if not observed:
-        raise _not_measured(reached.name, next(iter(errors.values()), None), failures)
+            stop_event.set()  # Wake the threads early on Ctrl-C.
+    failures = [f"cannot reach {part} ({why})" for part, why in server.unreached.items()]
+    if not observations:
+        raise _not_measured(server.name, next(iter(errors.values()), None), failures)
     reasons = {master: getattr(error, "why", str(error)) for master, error in errors.items()}
-    return observed, failures + [
+    return observations, failures + [
         f"master {_name(master)}: {why}" for master, why in reasons.items()
     ]
 
@@ -147,8 +150,10 @@ def _not_measured(
         return error
     if error is None or "CLUSTERDOWN" in str(error):
         why = "; ".join(failures) or str(error)
-        do = f"run `{sturdis()} doctor` on the same server to find the missing master"
-        return TargetError("target.cluster", f"cannot measure any master of {name}", why=why, do=do)
+        advice = f"run `{sturdis()} doctor` on the same server to find the missing master"
+        return TargetError(
+            "target.cluster", f"cannot measure any master of {name}", why=why, do=advice
+        )
     return TargetError(
         "target.not_allowed",
         f"this user is not allowed to measure the load on {name}",

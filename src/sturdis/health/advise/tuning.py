@@ -45,7 +45,7 @@ class Tip(Struct, frozen=True):
 def tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[Tip, ...]:
     """Return the tips, the most useful last."""
     findings = checks.check(spec, facts).findings
-    sizes = (
+    memory_tips = (
         Tip(finding.check, finding.seen, finding.do)
         for finding in findings
         if finding.check in ABOUT_SIZE and finding.verdict in {Verdict.WARN, Verdict.FAIL}
@@ -54,7 +54,7 @@ def tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[Tip, ...]:
         *_sockets(facts, load),
         *_scripts(load),
         *_slow(facts, load),
-        *sizes,
+        *memory_tips,
         *_core(load),
         *_workers(load),
     )
@@ -62,12 +62,12 @@ def tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[Tip, ...]:
 
 def _core(load: Workload) -> Iterator[Tip]:
     used = load.processor
-    if used is None or load.in_scripts < max(2 * BUSY, STARVED * used):
+    if used is None or load.script_time_share < max(2 * BUSY, STARVED * used):
         return
     yield Tip(
         "processor",
         (
-            f"the server is waiting for CPU: scripts ran for {100 * load.in_scripts:.0f}% of the "
+            f"the server is waiting for CPU: scripts ran for {100 * load.script_time_share:.0f}% of the "
             f"time, but the process got only {100 * used:.0f}% of a core"
         ),
         (
@@ -79,8 +79,8 @@ def _core(load: Workload) -> Iterator[Tip]:
 
 
 def _workers(load: Workload) -> Iterator[Tip]:
-    has_time = load.processor is not None and max(load.processor, load.in_scripts) < HALF
-    if not load.waiting or not load.falls_behind or not has_time:
+    has_idle_cpu = load.processor is not None and max(load.processor, load.script_time_share) < HALF
+    if not load.waiting or not load.is_backlog_growing or not has_idle_cpu:
         return
     yield Tip(
         "workers",
@@ -115,19 +115,19 @@ def _scripts(load: Workload) -> Iterator[Tip]:
 
 
 def _slow(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
-    slow: Sequence[str] = [
+    slow_commands: Sequence[str] = [
         (
-            f"{command.name} ({command.milliseconds_each:.0f}ms each, "
+            f"{command.name} ({command.average_ms:.0f}ms each, "
             f"{counted(command.calls, 'call')} in {load.seconds:.0f}s)"
         )
         for command in load.mix
-        if command.milliseconds_each >= SLOW_MILLISECONDS and command.name != "info"
+        if command.average_ms >= SLOW_MILLISECONDS and command.name != "info"
     ]
-    if slow and not load.counts_waiting:
+    if slow_commands and not load.counts_waiting:
         slowlog = facts.commands.redis("slowlog", "get", "10")
         yield Tip(
             "processor",
-            f"slow commands are blocking all clients: {', '.join(slow[:3])}",
+            f"slow commands are blocking all clients: {', '.join(slow_commands[:3])}",
             (
                 "use SCAN instead of KEYS, and add, clean or list at most 1,000 jobs at a time. To "
                 "see which clients send the slow commands, run:\n"
@@ -137,13 +137,13 @@ def _slow(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
 
 
 def _sockets(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
-    info = facts.seen_info
+    info = facts.info_or_empty
     used = load.processor or 0.0
     if used < 3 * BUSY or load.system < used / 2 or info.get("io_threads_active") == "1":
         return
     if servers.is_dragonfly(info):  # Dragonfly has no io-threads setting.
         return
-    do = restarting(
+    advice = restarting(
         facts,
         (
             "set `io-threads 4` in the server's configuration, if its machine has four free cores. "
@@ -153,5 +153,5 @@ def _sockets(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
     yield Tip(
         "processor",
         f"{100 * load.system / used:.0f}% of the server's CPU time is spent on network I/O",
-        saving_first(do, facts.commands),
+        saving_first(advice, facts.commands),
     )

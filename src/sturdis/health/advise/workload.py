@@ -47,7 +47,7 @@ class CommandUse(Struct, frozen=True):
     """Total time of all calls. For a script it includes the commands that the script ran."""
 
     @property
-    def milliseconds_each(self) -> float:
+    def average_ms(self) -> float:
         """How long a call took, on average."""
         return self.microseconds / self.calls / 1000 if self.calls else 0.0
 
@@ -82,15 +82,15 @@ class Workload(Struct, frozen=True):
     """Whether the times in `mix` include waiting for a lock or for data, as on Dragonfly."""
 
     @property
-    def in_scripts(self) -> float:
+    def script_time_share(self) -> float:
         """Fraction of the time that scripts blocked the server, or 0 if unknown."""
         if self.counts_waiting:
             return 0.0
-        spent = sum(command.microseconds for command in self.mix if command.name in SCRIPTS)
-        return spent / 1e6 / self.seconds
+        microseconds = sum(command.microseconds for command in self.mix if command.name in SCRIPTS)
+        return microseconds / 1e6 / self.seconds
 
     @property
-    def falls_behind(self) -> bool:
+    def is_backlog_growing(self) -> bool:
         """Whether jobs are being added significantly faster than they finish."""
         return self.added - self.finished > max(1.0, LEAST_RISE * self.added)
 
@@ -98,30 +98,31 @@ class Workload(Struct, frozen=True):
 def between(first: Sample, last: Sample) -> Workload:
     """Compute a server's workload from two samples."""
     seconds = max(last.at - first.at, 0.001)
-    pairs = [(first.queues[queue], now) for queue, now in last.queues.items()]
-    added = sum(max(0, now.counter - before.counter) for before, now in pairs)
+    pairs = [(first.queues[queue], after) for queue, after in last.queues.items()]
+    added = sum(max(0, after.counter - before.counter) for before, after in pairs)
     backlog_growth = sum(
-        queues.unfinished(now.counts) - queues.unfinished(before.counts) for before, now in pairs
+        queues.unfinished(after.counts) - queues.unfinished(before.counts)
+        for before, after in pairs
     )
-    retained = sum(_ended(now) - _ended(before) for before, now in pairs)
+    retained = sum(_ended(after) - _ended(before) for before, after in pairs)
 
     def rate(name: str) -> float:
         return max(0.0, _figure(last.info, name) - _figure(first.info, name)) / seconds
 
     user, system = _processor_fields(last.info)
-    has_processor = user in last.info
+    has_cpu_stats = user in last.info
     is_dragonfly = servers.is_dragonfly(last.info)
     return Workload(
         seconds=seconds,
         queues=len(pairs),
         added=added / seconds,
         finished=max(0, added - backlog_growth) / seconds,
-        waiting=sum(_takeable(now) for _before, now in pairs),
+        waiting=sum(_takeable(after) for _before, after in pairs),
         kept=max(0, retained) / seconds,
         commands=rate("total_commands_processed"),
-        processor=rate(user) + rate(system) if has_processor else None,
+        processor=rate(user) + rate(system) if has_cpu_stats else None,
         system=rate(system),
-        lasting=_since_start(last.info, user, system) if has_processor else None,
+        lasting=_since_start(last.info, user, system) if has_cpu_stats else None,
         growth=rate("used_memory" if is_dragonfly else "used_memory_dataset"),
         mix=_mix(first.info, last.info),
         threads=max(1, replies.number(last.info, "thread_count")) if is_dragonfly else 1,
@@ -167,14 +168,14 @@ def _takeable(size: QueueSize) -> int:
 
 
 def _mix(first: Mapping[str, str], last: Mapping[str, str]) -> tuple[CommandUse, ...]:
-    used = []
+    usages = []
     for field, value in last.items():
         if not field.startswith("cmdstat_"):
             continue
-        now, before = replies.parts(value), replies.parts(first.get(field, ""))
-        calls = replies.number(now, "calls") - replies.number(before, "calls")
-        spent = replies.number(now, "usec") - replies.number(before, "usec")
-        if calls > 0 and spent >= 0:
+        after, before = replies.parts(value), replies.parts(first.get(field, ""))
+        calls = replies.number(after, "calls") - replies.number(before, "calls")
+        microseconds = replies.number(after, "usec") - replies.number(before, "usec")
+        if calls > 0 and microseconds >= 0:
             name = field.removeprefix("cmdstat_").replace("|", " ")
-            used.append(CommandUse(name, calls, spent))
-    return tuple(sorted(used, key=lambda command: -command.microseconds))
+            usages.append(CommandUse(name, calls, microseconds))
+    return tuple(sorted(usages, key=lambda command: -command.microseconds))

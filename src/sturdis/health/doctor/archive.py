@@ -55,9 +55,13 @@ def with_archive(
     The backup location is `store`, falling back to the local server's. If neither is set, only INFO
     is checked. `repeats` is true for periodic `watch` checks, whose cost must be bounded.
     """
-    up = None if store else server.running
-    address = store or (up.archive if up else "")
-    with keys.in_advice(up.key_files, up.recipients) if up else keys.in_advice(()):
+    local_server = None if store else server.running
+    address = store or (local_server.archive if local_server else "")
+    with (
+        keys.in_advice(local_server.key_files, local_server.recipients)
+        if local_server
+        else keys.in_advice(())
+    ):
         try:
             if address:
                 return _with_store(found, server, address, expect, repeats=repeats)
@@ -81,8 +85,10 @@ def with_deployed_archive(
     from sturdis.data.archive import deployed
 
     if not spec.archive.store:
-        deploy = _how_to_deploy(cluster.commands, stateful_set)
-        return found.plus(notes=[f"{NO_BACKUP}. To start one, {archive_advice(spec)}\n{deploy}"])
+        deploy_step = _how_to_deploy(cluster.commands, stateful_set)
+        return found.with_findings(
+            notes=[f"{NO_BACKUP}. To start one, {archive_advice(spec)}\n{deploy_step}"]
+        )
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
         return found  # Reported separately as `pod.archiver`.
     try:
@@ -102,12 +108,12 @@ def _how_to_deploy(commands: Commands, stateful_set: Manifest | None) -> str:
     from sturdis.access.kubernetes import owners
 
     # `render --env` would change which environment the Application deploys.
-    for_render = dataclasses.replace(commands, environment=None)
+    render_commands = dataclasses.replace(commands, environment=None)
     if stateful_set and owners.helm_release(stateful_set):
-        render = for_render.sturdis("render", "--helm")
+        render = render_commands.sturdis("render", "--helm")
         return f"Then render the chart, and upgrade the Helm release:\n  {render}"
     if stateful_set and owners.git_keeper(stateful_set, ()):
-        return f"Then render the manifests, commit and push:\n  {for_render.sturdis('render')}"
+        return f"Then render the manifests, commit and push:\n  {render_commands.sturdis('render')}"
     return f"Then apply the change:\n  {commands.sturdis('apply')}"
 
 
@@ -125,54 +131,62 @@ def _with_store(
         if error.code == "archive.store" and is_bucket(address):
             raise  # This shell may lack the backup process's credentials.
         fault = Fault("unknown", f"{error.what}: {error.why}")
-        return diagnoses.plus(_not_current([fault], Advice.of(address, server)))
+        return diagnoses.with_findings(_not_current([fault], Advice.from_server(address, server)))
     losses = [loss for loss in result.losses if not _is_excused(loss, expected)]
     return with_status(diagnoses, replace(result, losses=losses))
 
 
 def _is_excused(loss: Loss, expected: Expectations) -> bool:
-    return bool(loss.queues) and all(expected.excuses(loss.kind, queue) for queue in loss.queues)
+    return bool(loss.queues) and all(
+        expected.allows_deletion(loss.kind, queue) for queue in loss.queues
+    )
 
 
 def with_status(found: Diagnoses, result: Status) -> Diagnoses:
     """Add the findings and the notes of a backup's status."""
-    if certain := [loss for loss in result.losses if loss.is_certain]:
+    if confirmed_losses := [loss for loss in result.losses if loss.is_certain]:
         others = [replace(other, do=restoring_first(other.do)) for other in found.found]
-        found = replace(found, found=others).plus(
-            _after_eviction(_lost(certain, result.advice), others)
+        found = replace(found, found=others).with_findings(
+            _after_eviction(_lost(confirmed_losses, result.advice), others)
         )
     if result.faults:
-        found = found.plus(_not_current(result.faults, result.advice))
-    uncertain = [loss for loss in result.losses if not loss.is_certain]
-    if newest := result.suspected or next(reversed(uncertain), None):
-        command = list_losses(result.advice) or result.advice.archive("status")
-        found = found.plus(
+        found = found.with_findings(_not_current(result.faults, result.advice))
+    possible_losses = [loss for loss in result.losses if not loss.is_certain]
+    if newest := result.suspected or next(reversed(possible_losses), None):
+        command = list_losses(result.advice) or result.advice.build_archive_command("status")
+        found = found.with_findings(
             notes=[f"jobs may have been lost: {newest.description}\nFor details, run:\n  {command}"]
         )
-    recent = (record for record in result.auto_restores if record.is_recent(clock.now_ms()))
-    notes = (*result.notes, *result.habits(), *(record.summary for record in recent))
+    recent_restores = (
+        record for record in result.auto_restores if record.is_recent(clock.now_ms())
+    )
+    notes = (
+        *result.notes,
+        *result.iter_drain_hints(),
+        *(record.summary for record in recent_restores),
+    )
     found = replace(found, auto_restores=result.auto_restores)
-    return found.plus(notes=[f"backup: {note}" for note in notes])
+    return found.with_findings(notes=[f"backup: {note}" for note in notes])
 
 
 def _with_info(diagnoses: Diagnoses, server: Reached, *, repeats: bool) -> Diagnoses:
-    advice = Advice.of("STORE", server)
+    advice = Advice.from_server("STORE", server)
     if server.kind == "cluster":  # Clusters use export mode, which INFO cannot show.
-        return diagnoses.plus(notes=[_no_backup(server, advice)])
-    with Link(server.address) as link:
-        problems = _check_server(link)
+        return diagnoses.with_findings(notes=[_no_backup(server, advice)])
+    with Link(server.address) as conn:
+        problems = _check_server(conn)
         if problems:
             faults = [Fault("behind", problem) for problem in problems]
-            return diagnoses.plus(_not_current(faults, advice))
+            return diagnoses.with_findings(_not_current(faults, advice))
         if repeats:  # `watch` ignores notes.
             return diagnoses
-        if problems is None and not status.count_archivers(link):
-            return diagnoses.plus(notes=[_no_backup(server, advice)])
+        if problems is None and not status.count_archivers(conn):
+            return diagnoses.with_findings(notes=[_no_backup(server, advice)])
     note = (
         "a backup process is connected, but the backup itself was not checked. To check it, run:\n"
-        f"  {advice.archive('status')}"
+        f"  {advice.build_archive_command('status')}"
     )
-    return diagnoses.plus(notes=[note])
+    return diagnoses.with_findings(notes=[note])
 
 
 def _no_backup(server: Reached, advice: Advice) -> str:
@@ -181,22 +195,22 @@ def _no_backup(server: Reached, advice: Advice) -> str:
     return (
         "no backup was detected. A backup in export mode is not visible on the server, so if you "
         "have one, pass its location with --archive STORE. To start a backup, run:\n"
-        f"  {advice.archive('run')}"
+        f"  {advice.build_archive_command('run')}"
     )
 
 
 def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
-    newest = losses[::-1]
+    newest_first = losses[::-1]
     command = list_losses(advice)
-    asking = f". This command shows a plan, and asks first:\n  {command}" if command else ""
-    fix = [f"restore the jobs{asking}"]
-    for loss in newest[:SHOWN_LOSSES]:
+    command_hint = f". This command shows a plan, and asks first:\n  {command}" if command else ""
+    fix = [f"restore the jobs{command_hint}"]
+    for loss in newest_first[:SHOWN_LOSSES]:
         time = datetime.fromtimestamp(loss.time_ms / 1000, UTC)
         fix.append(f"To restore only the loss at {time:%Y-%m-%d %H:%M:%S} UTC:\n{loss.advice}")
-    descriptions = [loss.description for loss in newest[:SHOWN_LOSSES]]
-    if older := newest[SHOWN_LOSSES:]:
+    descriptions = [loss.description for loss in newest_first[:SHOWN_LOSSES]]
+    if older := newest_first[SHOWN_LOSSES:]:
         descriptions.append(f"and {units.counted(len(older), 'earlier loss', 'earlier losses')}")
-    tracked = tuple(map(_tracked, newest))
+    tracked_losses = tuple(map(_tracked, newest_first))
     return Diagnosis(
         "archive",
         Severity.SERIOUS,
@@ -206,26 +220,28 @@ def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
         f"{units.capitalized(BEFORE_A_RESTART)}.",
         "\n".join(fix),
         now=True,
-        subjects=tuple(loss.subject for loss in tracked),
-        losses=tracked,
+        subjects=tuple(loss.subject for loss in tracked_losses),
+        losses=tracked_losses,
     )
 
 
-def _after_eviction(lost: Diagnosis, others: Sequence[Diagnosis]) -> Diagnosis:
+def _after_eviction(diagnosis: Diagnosis, others: Sequence[Diagnosis]) -> Diagnosis:
     """Advise stopping any ongoing eviction first, since it would delete the restored jobs."""
-    evictions = (other for other in others if other.id == "keys.evicted" and other.is_wrong_now)
+    evictions = (
+        other for other in others if other.id == "keys.evicted" and other.is_active_problem
+    )
     if (eviction := next(evictions, None)) is None:
-        return lost
-    stop = eviction.do.partition(f"\n{units.capitalized(RESTORE_FIRST)}")[0]
-    return replace(lost, do=steps(stop, f"then {lost.do}"))
+        return diagnosis
+    eviction_fix = eviction.do.partition(f"\n{units.capitalized(RESTORE_FIRST)}")[0]
+    return replace(diagnosis, do=steps(eviction_fix, f"then {diagnosis.do}"))
 
 
 def _tracked(loss: Loss) -> BackedUpLoss:
-    places = [str(queue) for queue in loss.queues]
+    queue_names = [str(queue) for queue in loss.queues]
     if loss.kind in ("flush", "restart", "rollback"):
-        places.append("")
+        queue_names.append("")
     return BackedUpLoss(
-        f"the loss at {loss.id}", loss.time_ms / 1000, tuple(places), loss.kind, loss.jobs
+        f"the loss at {loss.id}", loss.time_ms / 1000, tuple(queue_names), loss.kind, loss.jobs
     )
 
 
@@ -236,7 +252,7 @@ def _not_current(faults: Sequence[Fault], advice: Advice) -> Diagnosis:
         "the backup is not current, or not restorable",
         "\n".join(fault.message for fault in faults),
         "If the server's data were lost now, a restore would not bring all of it back.",
-        f"read the log of the backup process, then check the backup:\n  {advice.archive('status')}",
+        f"read the log of the backup process, then check the backup:\n  {advice.build_archive_command('status')}",
         faults=tuple(fault.code for fault in faults),
     )
 
@@ -245,27 +261,29 @@ def _with_unseen(diagnoses: Diagnoses, reason: str) -> Diagnoses:
     return replace(diagnoses, unseen=(*diagnoses.unseen, Unseen(f"backup: {reason}", ("archive",))))
 
 
-def _check_server(link: Link) -> tuple[str, ...] | None:
+def _check_server(conn: Link) -> tuple[str, ...] | None:
     """Return the backup problems visible in INFO, or None if no backup is connected."""
-    info = client.info(link, "replication")
+    info = client.info(conn, "replication")
     if isinstance(info, Unseen) or not replies.archivers(info):
         return None
     if cause := lost_master(info):
         return (cause,)
-    end = replies.number(info, "master_repl_offset")
+    master_offset = replies.number(info, "master_repl_offset")
     seconds = status.STORED_WITHIN
-    stored = status.await_stored(link, end, seconds)
-    if stored is not None and stored < end and _is_heard_from(link):
+    stored_offset = status.await_stored(conn, master_offset, seconds)
+    if stored_offset is not None and stored_offset < master_offset and _is_heard_from(conn):
         # The upload interval is recorded only at the backup location, so assume the maximum.
-        stored = status.await_stored(link, end, status.LONGEST_EVERY)
+        stored_offset = status.await_stored(conn, master_offset, status.LONGEST_EVERY)
         seconds += status.LONGEST_EVERY
-    if stored is None or stored >= end:
+    if stored_offset is None or stored_offset >= master_offset:
         return ()
-    return (f"{units.human_bytes(end - stored)} of changes were not stored within {seconds:.0f}s",)
+    return (
+        f"{units.human_bytes(master_offset - stored_offset)} of changes were not stored within {seconds:.0f}s",
+    )
 
 
-def _is_heard_from(link: Link) -> bool:
+def _is_heard_from(conn: Link) -> bool:
     """Return whether a backup process is still sending its once-per-second acknowledgements."""
-    info = client.info(link, "replication")
+    info = client.info(conn, "replication")
     archivers = () if isinstance(info, Unseen) else replies.archivers(info)
     return any(replies.number(archiver, "lag") < status.STORED_WITHIN - 1 for archiver in archivers)

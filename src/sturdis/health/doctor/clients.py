@@ -66,7 +66,9 @@ def options() -> Mapping[str, Option]:
 def named_in(text: bytes) -> set[str]:
     """Return the clients whose markers appear in the lowercase `text`."""
     text = text.replace(b"\\", b"/")
-    return {client for client, signs in _SIGNS.items() if any(sign in text for sign in signs)}
+    return {
+        client for client, markers in _SIGNS.items() if any(marker in text for marker in markers)
+    }
 
 
 def choose(*sources: set[str]) -> str:
@@ -115,42 +117,42 @@ class Library(NamedTuple):
         for remedy in remedies:
             steps.append(remedy.do)
             for option in (options()[name] for name in remedy.options):
-                steps += self._option_steps(option)
+                steps += self._build_option_steps(option)
             steps.append(remedy.code if self.client != "n8n" else "")
         return list(dict.fromkeys(filter(None, steps)))
 
-    def change(self, *names: str) -> str:
+    def format_option_advice(self, *names: str) -> str:
         """Return the advice for the named options in `options.toml`."""
         return advice.steps(*self.steps(Remedy(options=names)))
 
-    def advice(self, causes: Sequence[Remedy], *then: str) -> str:
+    def format_advice(self, causes: Sequence[Remedy], *then: str) -> str:
         """Return the first available fix, then the extra steps, then the remaining fixes."""
         fix = next(filter(None, map(self.steps, causes)), [])
-        first = dict.fromkeys((*fix, *then))
-        others = [step for step in self.steps(*causes) if step not in first]
-        return advice.steps(*first, *([OTHERWISE, *others] if others else ()))
+        main_steps = dict.fromkeys((*fix, *then))
+        fallback_steps = [step for step in self.steps(*causes) if step not in main_steps]
+        return advice.steps(*main_steps, *([OTHERWISE, *fallback_steps] if fallback_steps else ()))
 
-    def _option_steps(self, option: Option) -> list[str]:
-        steps = [self._worded(option.environment)]
+    def _build_option_steps(self, option: Option) -> list[str]:
+        steps = [self._select_text(option.environment)]
         if self.may_be_n8n and "n8n" in option.environment:
             steps.append(f"if you use n8n, {option.environment['n8n']}")
-        if self.client != "n8n" and (code := self._worded(option.code)):
+        if self.client != "n8n" and (code := self._select_text(option.code)):
             is_assumed = self.client == UNKNOWN and "ioredis" in option.code
             steps.append(f"if you use ioredis, {code}" if is_assumed else code)
         return steps
 
-    def _worded(self, texts: Mapping[str, str]) -> str:
+    def _select_text(self, texts: Mapping[str, str]) -> str:
         keys = (self.client, *FALLBACKS[self.client], "any")
         return next((texts[key] for key in keys if key in texts), "")
 
 
 def library_of(queue: QueueSamples, activity: ServerActivity | None) -> Library:
     """Return the client of a queue's workers, or of the producers if no worker is connected."""
-    if queue.after.is_of_bull:
+    if queue.after.is_bull:
         return Library("bull", may_be_n8n=queue.queue.name == "jobs")
     if activity is None:
         return Library()
-    workers = activity.workers_of(queue.queue)
+    workers = activity.get_workers(queue.queue)
     client = of_connections(workers or activity.script_clients)
     # Before Redis 7.2 there is no lib-name, but Node encodes the queue's name and Python does not.
     names = {worker.name.partition(":w:")[0] for worker in workers}

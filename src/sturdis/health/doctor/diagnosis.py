@@ -93,7 +93,7 @@ class Diagnosis(Struct, frozen=True):
     db: int | None = None
     """The queue's database number; None for the target's own database."""
     now: bool | None = None
-    """Overrides `is_wrong_now`. If None, it is derived from the severity and ID."""
+    """Overrides `is_active_problem`. If None, it is derived from the severity and ID."""
     kind: str = ""
     """The problem's name in `queues check`; empty if that command does not find it."""
     subjects: tuple[str, ...] = ()
@@ -110,7 +110,7 @@ class Diagnosis(Struct, frozen=True):
     """The ID of the finding that probably causes this one, or empty if none is known."""
 
     @property
-    def is_wrong_now(self) -> bool:
+    def is_active_problem(self) -> bool:
         """Whether jobs are currently stuck, failing or lost. False for risks and past errors."""
         if self.is_over:
             return False
@@ -121,11 +121,11 @@ class Diagnosis(Struct, frozen=True):
         return self.severity is Severity.CRITICAL
 
     @property
-    def has_open_cause(self) -> bool:
+    def has_uncertain_cause(self) -> bool:
         """Whether the evidence favors none of the possible causes."""
         return POSSIBLE in self.why
 
-    def in_brief(self) -> "Diagnosis":
+    def summarize(self) -> "Diagnosis":
         """Return a copy without the less likely causes and their fixes, if it has any."""
         why, has_others, _others = self.why.partition(f"\n{LESS_LIKELY}\n")
         if not has_others:
@@ -146,7 +146,7 @@ class Diagnosis(Struct, frozen=True):
         """All ids by which `--ignore` matches this problem."""
         return self.id, *self.former_ids, *([self.kind] if self.kind else [])
 
-    def about(self, queue: Queue) -> "Diagnosis":
+    def with_queue(self, queue: Queue) -> "Diagnosis":
         """Return a copy that is attributed to `queue`."""
         return replace(self, queue=queue.name, prefix=queue.prefix, db=queue.db)
 
@@ -242,22 +242,22 @@ class Diagnoses(Struct, frozen=True):
     auto_restores: Sequence[AutoRestore] = ()
     """What the backup process did after the last restarts of the server."""
 
-    def plus(self, *diagnoses: Diagnosis, notes: Iterable[str] = ()) -> "Diagnoses":
+    def with_findings(self, *diagnoses: Diagnosis, notes: Iterable[str] = ()) -> "Diagnoses":
         """Return a copy with additional diagnoses, sorted by rank, and additional notes."""
         return replace(self, found=ranked([*self.found, *diagnoses]), notes=(*self.notes, *notes))
 
     @property
-    def jobs_now(self) -> str:
+    def job_health(self) -> str:
         """`trouble` if there is an active problem, `ok` if there is none, otherwise `unknown`."""
-        if self.is_wrong_now:
+        if self.has_active_problem:
             return "trouble"
-        is_hidden = any(HIDES_TROUBLE.intersection(gap.ids) for gap in self.unseen)
-        return "unknown" if is_hidden or self.doubtful or not self.queues else "ok"
+        is_incomplete = any(HIDES_TROUBLE.intersection(gap.ids) for gap in self.unseen)
+        return "unknown" if is_incomplete or self.doubtful or not self.queues else "ok"
 
     @property
-    def is_wrong_now(self) -> bool:
+    def has_active_problem(self) -> bool:
         """Whether any problem that is not ignored is blocking jobs or has deleted jobs."""
-        return any(diagnosis.is_wrong_now for diagnosis in self.found)
+        return any(diagnosis.is_active_problem for diagnosis in self.found)
 
     @property
     def exit_status(self) -> int:
@@ -277,17 +277,17 @@ class Diagnoses(Struct, frozen=True):
     def counts(self) -> str:
         """A summary: `2 problems (1 critical, 1 minor), 1 ignored`."""
         ignored = len(self.accepted) + len(self.accepted_unseen)
-        return self._problems + (f", {ignored} ignored" if ignored else "")
+        return self._problem_summary + (f", {ignored} ignored" if ignored else "")
 
     @property
-    def _problems(self) -> str:
+    def _problem_summary(self) -> str:
         if not self.found:
             is_partial = self.unseen or any(OUTCOMES_UNKNOWN in note for note in self.notes)
             return "no problems" + (" found, but not everything was checked" if is_partial else "")
-        tally = Counter(diagnosis.severity for diagnosis in self.found)
+        counts = Counter(diagnosis.severity for diagnosis in self.found)
         if len(self.found) == 1:
             return f"1 problem ({self.found[0].severity.value})"
-        parts = (f"{tally[rank]} {rank.value}" for rank in RANKS if tally[rank])
+        parts = (f"{counts[rank]} {rank.value}" for rank in RANKS if counts[rank])
         return f"{len(self.found)} problems ({', '.join(parts)})"
 
 
@@ -295,7 +295,7 @@ def ranked(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
     """Return distinct diagnoses: current problems, risks, then past errors, each by severity."""
 
     def rank(diagnosis: Diagnosis) -> tuple[bool, bool, int]:
-        return not diagnosis.is_wrong_now, diagnosis.is_over, RANKS.index(diagnosis.severity)
+        return not diagnosis.is_active_problem, diagnosis.is_over, RANKS.index(diagnosis.severity)
 
     return tuple(sorted(dict.fromkeys(found), key=rank))
 
@@ -306,27 +306,27 @@ def ids_of(unseen: Unseen) -> tuple[str, ...]:
 
 
 def accept(result: Diagnoses, rules: Rules) -> Diagnoses:
-    """Move the findings and gaps that match ignore rules to `accepted` and `accepted_unseen`.
+    """Move the findings and gaps that match ignore rules to `ignored` and `ignored_unavailable`.
 
-    An unavailable check with several IDs stays in `unseen` with only its unmatched IDs.
+    An unavailable check with several IDs stays in `unavailable` with only its unmatched IDs.
     """
-    remaining, accepted = [], list(result.accepted)
+    remaining, ignored = [], list(result.accepted)
     for diagnosis in result.found:
-        if rules.accept(diagnosis.ids, diagnosis.queue, diagnosis.prefix):
-            accepted.append(diagnosis)
+        if rules.should_ignore(diagnosis.ids, diagnosis.queue, diagnosis.prefix):
+            ignored.append(diagnosis)
         else:
             remaining.append(diagnosis)
-    unseen, accepted_unseen = [], list(result.accepted_unseen)
-    for missing in result.unseen:
-        accepted_ids = tuple(name for name in ids_of(missing) if rules.accept_unseen(name))
-        if accepted_ids:
-            accepted_unseen.append(Unseen(missing.reason, accepted_ids))
-        if remaining_ids := tuple(name for name in ids_of(missing) if name not in accepted_ids):
-            unseen.append(Unseen(missing.reason, remaining_ids))
+    unavailable, ignored_unavailable = [], list(result.accepted_unseen)
+    for check in result.unseen:
+        ignored_ids = tuple(name for name in ids_of(check) if rules.should_ignore_unavailable(name))
+        if ignored_ids:
+            ignored_unavailable.append(Unseen(check.reason, ignored_ids))
+        if remaining_ids := tuple(name for name in ids_of(check) if name not in ignored_ids):
+            unavailable.append(Unseen(check.reason, remaining_ids))
     return replace(
         result,
         found=tuple(remaining),
-        unseen=tuple(unseen),
-        accepted=tuple(accepted),
-        accepted_unseen=tuple(accepted_unseen),
+        unseen=tuple(unavailable),
+        accepted=tuple(ignored),
+        accepted_unseen=tuple(ignored_unavailable),
     )

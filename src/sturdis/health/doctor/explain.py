@@ -15,13 +15,13 @@ def log_queues(activity: ServerActivity | Unseen) -> None:
     """Log the values that the rules compare, for each queue."""
     if not logger.is_enabled or isinstance(activity, Unseen):
         return
-    for queue in activity.seen_queues:
+    for queue in activity.visible_queues:
         if not queue.is_examined:
             logger.debug("%s: only counted, so doctor's rules do not run on it", queue.name)
             continue
         workers: object = "unknown"
         if not isinstance(activity.clients, Unseen):
-            workers = len(activity.workers_of(queue.queue))
+            workers = len(activity.get_workers(queue.queue))
         logger.debug(
             "%s: jobs=%s workers=%s paused=%s rate_limited=%s at_concurrency=%s"
             " no_progress=%s next_job_waited=%.1fs sample=%.1fs",
@@ -31,7 +31,7 @@ def log_queues(activity: ServerActivity | Unseen) -> None:
             queue.after.is_paused,
             queue.after.is_limited,
             queue.is_at_concurrency,
-            queue.stands_still,
+            queue.is_stuck,
             queue.standstill.waited,
             activity.seconds,
         )
@@ -42,12 +42,12 @@ def log_result(result: Diagnoses) -> None:
     if not logger.is_enabled:
         return
     for finding in result.found:
-        place = finding.place or "the server"
+        location = finding.place or "the server"
         logger.debug(
-            "%s on %s: reported by doctor as %s", finding.id, place, finding.severity.value
+            "%s on %s: reported by doctor as %s", finding.id, location, finding.severity.value
         )
     for finding in result.accepted:
-        place = finding.place or "the server"
-        logger.debug("%s on %s: not reported, because an ignore rule matches", finding.id, place)
-    for unseen in (*result.unseen, *result.accepted_unseen):
-        logger.debug("could not be checked: %s", ", ".join(ids_of(unseen)))
+        location = finding.place or "the server"
+        logger.debug("%s on %s: not reported, because an ignore rule matches", finding.id, location)
+    for check in (*result.unseen, *result.accepted_unseen):
+        logger.debug("could not be checked: %s", ", ".join(ids_of(check)))

@@ -55,7 +55,7 @@ class Client(Struct, frozen=True):
     """Whether the client uses RESP3 and sent no library name, though the server supports it."""
 
     @property
-    def blocks(self) -> bool:
+    def is_blocked(self) -> bool:
         """Whether the client is waiting in a blocking command."""
         return "b" in self.flags
 
@@ -67,7 +67,7 @@ class Client(Struct, frozen=True):
     @property
     def is_nameless_worker(self) -> bool:
         """Whether the connection blocks like a worker's, but has no name to identify its queue."""
-        return self.blocks and self.has_fetched and not self.name
+        return self.is_blocked and self.has_fetched and not self.name
 
     @property
     def host(self) -> str:
@@ -116,7 +116,7 @@ class QueueSample(QueueSnapshot, frozen=True):
         return self.waiting + self.counts.get("paused", 0) if self.is_paused else 0
 
     @property
-    def is_worked_on(self) -> bool:
+    def is_processing(self) -> bool:
         """Whether a worker may be processing one of the queue's jobs."""
         if self.active is None:
             return self.counts.get("active", 0) > 0
@@ -232,7 +232,7 @@ class QueueSamples(Struct, frozen=True):
         )
 
     @property
-    def stands_still(self) -> bool:
+    def is_stuck(self) -> bool:
         """Whether jobs were waiting throughout the sample and none was fetched.
 
         An idle worker fetches the next job within milliseconds.
@@ -251,13 +251,13 @@ class QueueSamples(Struct, frozen=True):
         )
 
     @property
-    def may_hang(self) -> bool:
+    def may_be_hung(self) -> bool:
         """Whether jobs wait behind active ones that have run twice as long as any recent job."""
         longest = max(self.history.durations if self.history else (), default=0)
-        return self.stands_still and (self.standstill.busy or 0) > 2 * longest
+        return self.is_stuck and (self.standstill.busy or 0) > 2 * longest
 
     @property
-    def has_lost_its_mark(self) -> bool:
+    def is_stalled_check_missing(self) -> bool:
         """Whether the `stalled-check` key, which workers renew, was missing at every read."""
         # The key may be briefly missing between renewals.
         key_existed = (
@@ -268,19 +268,23 @@ class QueueSamples(Struct, frozen=True):
         return self.history is not None and not any(key_existed)
 
     @property
-    def may_settle(self) -> bool:
+    def needs_another_sample(self) -> bool:
         """Whether the queue stopped or began to grow so recently that it needs another sample."""
         history, after = self.history, self.after
         if history is None or after.is_paused:
             return False
-        if not self.stands_still:
-            waits = (job.waited for job in (*history.waiting, *history.prioritized))
-            grows = after.waiting > max(BACKLOG_JOBS, self.before.waiting)
-            return grows and max(waits, default=0) < SETTLE_SECONDS
-        worked = math.inf if history.last_work is None else history.last_work
-        had_workers = not self.has_lost_its_mark or worked < SERVED_SECONDS
-        is_held = after.is_worked_on or after.is_limited
-        return had_workers and not is_held and min(self.standstill.waited, worked) < SETTLE_SECONDS
+        if not self.is_stuck:
+            waits = (job.wait_seconds for job in (*history.waiting, *history.prioritized))
+            is_growing = after.waiting > max(BACKLOG_JOBS, self.before.waiting)
+            return is_growing and max(waits, default=0) < SETTLE_SECONDS
+        last_work_age = math.inf if history.last_activity_age is None else history.last_activity_age
+        had_workers = not self.is_stalled_check_missing or last_work_age < SERVED_SECONDS
+        is_held = after.is_processing or after.is_limited
+        return (
+            had_workers
+            and not is_held
+            and min(self.standstill.waited, last_work_age) < SETTLE_SECONDS
+        )
 
 
 class KeyCheck(Struct, frozen=True):
@@ -394,12 +398,12 @@ class ServerActivity(Struct, frozen=True, dict=True):
     """Whether this is a periodic `watch` check, which records history instead of inferring it."""
 
     @property
-    def seen_queues(self) -> Sequence[QueueSamples]:
+    def visible_queues(self) -> Sequence[QueueSamples]:
         """The sampled queues, or empty if they could not be read."""
         return () if isinstance(self.queues, Unseen) else self.queues
 
     @property
-    def seen_clients(self) -> Sequence[Client]:
+    def visible_clients(self) -> Sequence[Client]:
         """The client connections, or empty if they could not be listed."""
         return () if isinstance(self.clients, Unseen) else self.clients
 
@@ -407,32 +411,34 @@ class ServerActivity(Struct, frozen=True, dict=True):
     def workers(self) -> Mapping[str, Sequence[Client]]:
         """All connections, keyed by their name without the per-worker `:w:` suffix."""
         by_name: dict[str, list[Client]] = {}
-        for client in self.seen_clients:
+        for client in self.visible_clients:
             by_name.setdefault(client.name.partition(":w:")[0], []).append(client)
         return by_name
 
-    def workers_of(self, queue: Queue) -> list[Client]:
+    def get_workers(self, queue: Queue) -> list[Client]:
         """Return a queue's worker connections."""
-        named = [] if queue in self.only_named else self._named_in_database(queue)
+        named_clients = (
+            [] if queue in self.producer_only_queues else self._get_named_clients_in_db(queue)
+        )
         # A Python worker gives its name to all its connections. Only the blocking one counts,
         # whose last command is CLIENT SETNAME until the worker first waits for a job.
-        pooled = {
+        pooled_clients = {
             client
             for client in self.workers.get(queue.base, ())
             if not (client.has_fetched or client.command.startswith("client"))
         }
-        return [client for client in named if client not in pooled] or named
+        return [client for client in named_clients if client not in pooled_clients] or named_clients
 
     @cached_property
     def script_clients(self) -> Sequence[Client]:
         """The connections whose last command was a script, as with producers and workers."""
-        return [client for client in self.seen_clients if client.command in ("eval", "evalsha")]
+        return [client for client in self.visible_clients if client.command in ("eval", "evalsha")]
 
-    def _named_in_database(self, queue: Queue) -> list[Client]:
-        return [client for client in self.named_for(queue) if client.db == queue.db]
+    def _get_named_clients_in_db(self, queue: Queue) -> list[Client]:
+        return [client for client in self.get_named_clients(queue) if client.db == queue.db]
 
     @cached_property
-    def only_named(self) -> frozenset[Queue]:
+    def producer_only_queues(self) -> frozenset[Queue]:
         """Bull queues that have named connections but no sign of a worker.
 
         Later versions of Bull 3 name every connection, including producer connections. Earlier
@@ -441,40 +447,40 @@ class ServerActivity(Struct, frozen=True, dict=True):
         if any(client.has_fetched for client in self.workers.get("", ())):
             return frozenset()
         without_worker = set()
-        for queue in self.seen_queues:
-            is_served = (
-                queue.before.is_checked or queue.after.is_checked or queue.after.is_worked_on
+        for queue in self.visible_queues:
+            has_worker = (
+                queue.before.is_checked or queue.after.is_checked or queue.after.is_processing
             )
-            if is_served or not queue.after.is_of_bull:
+            if has_worker or not queue.after.is_bull:
                 continue
-            named = self._named_in_database(queue.queue)
-            if named and not any(client.has_fetched for client in named):
+            named_clients = self._get_named_clients_in_db(queue.queue)
+            if named_clients and not any(client.has_fetched for client in named_clients):
                 without_worker.add(queue.queue)
         return frozenset(without_worker)
 
-    def named_for(self, queue: Queue) -> list[Client]:
+    def get_named_clients(self, queue: Queue) -> list[Client]:
         """Return the connections named after a queue, in any database."""
         return [client for name in queue.worker_names for client in self.workers.get(name, ())]
 
     @cached_property
-    def listened_to(self) -> Sequence[Queue]:
+    def queues_with_workers(self) -> Sequence[Queue]:
         """The queues that have connected workers, derived from connection names."""
         queues: set[Queue] = set()
         for name, clients in self.workers.items():
             for client in () if name.endswith((":qe", ":qs")) else clients:
-                named = of_connection(name, client.db)
+                candidates = of_connection(name, client.db)
                 decoded = {
-                    queue for queue in named if queue.base != name and queue.name.isprintable()
+                    queue for queue in candidates if queue.base != name and queue.name.isprintable()
                 }
-                queues |= decoded or (named if client.has_fetched else set())
-        return sorted(queues - self.only_named, key=str)
+                queues |= decoded or (candidates if client.has_fetched else set())
+        return sorted(queues - self.producer_only_queues, key=str)
 
     @cached_property
-    def unused_by_producers(self) -> Sequence[Queue]:
+    def never_used_queues(self) -> Sequence[Queue]:
         """The queues that workers listen to, and to which no job was ever added."""
-        samples = (queue.after for queue in self.seen_queues)
+        samples = (queue.after for queue in self.visible_queues)
         used = {sample.queue for sample in samples if sample.counter or any(sample.counts.values())}
-        return [queue for queue in self.listened_to if queue not in used]
+        return [queue for queue in self.queues_with_workers if queue not in used]
 
     @cached_property
     def has_unnamed_clients(self) -> bool:
@@ -489,10 +495,10 @@ class ServerActivity(Struct, frozen=True, dict=True):
     @cached_property
     def nameless_workers(self) -> int:
         """The number of connections that block like workers but have no queue name."""
-        return sum(client.is_nameless_worker for client in self.seen_clients)
+        return sum(client.is_nameless_worker for client in self.visible_clients)
 
     @property
-    def fsyncs(self) -> int:
+    def fsync_sample_count(self) -> int:
         """The number of samples in which an fsync was in progress."""
         return sum(sample.is_syncing for sample in self.disk_samples)
 
@@ -501,22 +507,22 @@ class ServerActivity(Struct, frozen=True, dict=True):
         """Failed script calls at each sample, excluding refusals such as OOM or NOSCRIPT."""
         return _script_errors(self.before), _script_errors(self.after)
 
-    def risen(self, name: str) -> int:
+    def get_counter_delta(self, name: str) -> int:
         """Return the increase in an INFO counter, or 0 if it is not numeric or was reset."""
         before, after = self.before.get(name, "0"), self.after.get(name, "0")
         if before.isdecimal() and after.isdecimal():
             return max(0, int(after) - int(before))
         return 0
 
-    def number(self, name: str) -> int:
+    def get_info_number(self, name: str) -> int:
         """Return a numeric INFO field from the second sample, or 0 if it is missing."""
         return replies.number(self.after, name)
 
 
 def _script_errors(info: Mapping[str, str]) -> int:
     failed = replies.calls(info, "eval", "evalsha", counter="failed_calls")
-    by_state = ("NOSCRIPT", "OOM", "READONLY", "MISCONF", "NOREPLICAS", "NOPERM")
-    unexplained = failed - sum(replies.errors(info, word) for word in by_state)
+    rejection_codes = ("NOSCRIPT", "OOM", "READONLY", "MISCONF", "NOREPLICAS", "NOPERM")
+    unexplained = failed - sum(replies.errors(info, code) for code in rejection_codes)
     return max(0, min(unexplained, replies.errors(info, "WRONGTYPE") + replies.errors(info, "ERR")))
 
 

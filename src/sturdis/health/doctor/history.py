@@ -84,7 +84,7 @@ class Job(Struct, frozen=True):
         return self.error.startswith(LOCK_ERRORS)
 
     @property
-    def waited(self) -> float:
+    def wait_seconds(self) -> float:
         """Upper bound on the seconds for which a waiting job has been ready to run."""
         ready = (self.added or 0) - self.delay
         return max(0, ready if self.started is None else min(ready, self.started))
@@ -172,7 +172,7 @@ class History(Struct, frozen=True):
         """Return an event's Unix time in ms, which unlike its age is the same on every read."""
         return self.read_ms - round(1000 * event.age)
 
-    def of_kind(self, *kinds: str) -> list[Event]:
+    def filter_events(self, *kinds: str) -> list[Event]:
         """Return the events of the given kinds, oldest first."""
         return [event for event in self.events if event.kind in kinds]
 
@@ -182,7 +182,7 @@ class History(Struct, frozen=True):
         return (*self.active, *self.waiting, *self.prioritized, *self.delayed)
 
     @property
-    def overdue(self) -> float:
+    def overdue_seconds(self) -> float:
         """Seconds since the earliest delayed job became due; 0 if none is."""
         return max((0, *(-job.due for job in self.delayed if job.due is not None)))
 
@@ -194,7 +194,7 @@ class History(Struct, frozen=True):
     @property
     def failures(self) -> list[FailedJob]:
         """The recent failures, the newest first, without jobs that were retried since."""
-        names = {event.job: event.name for event in self.of_kind("added")}
+        names = {event.job: event.name for event in self.filter_events("added")}
         names |= {job.id: job.name for job in self.failed}
         failures = {
             job.id: FailedJob(job.id, job.finished or 0, job.error, job.name, job.signature)
@@ -234,18 +234,20 @@ class History(Struct, frozen=True):
     def completions(self) -> list[float]:
         """Seconds since each recent job completed."""
         ages = {job.id: job.finished for job in self.completed if job.finished is not None}
-        return [*(ages | {event.job: event.age for event in self.of_kind("completed")}).values()]
+        return [
+            *(ages | {event.job: event.age for event in self.filter_events("completed")}).values()
+        ]
 
     @property
     def stalls(self) -> dict[str, float]:
         """Seconds since each sampled job last stalled, or since it started if there is no event."""
         ages = {job.id: job.started for job in self.jobs if job.stalls and job.started is not None}
-        return ages | {event.job: event.age for event in self.of_kind("stalled")}
+        return ages | {event.job: event.age for event in self.filter_events("stalled")}
 
     @property
-    def last_work(self) -> float | None:
+    def last_activity_age(self) -> float | None:
         """Seconds since a worker last fetched or finished a job; None if nothing records that."""
-        events = (event.age for event in self.of_kind("active", "completed", "failed"))
+        events = (event.age for event in self.filter_events("active", "completed", "failed"))
         jobs = (*self.active, *self.completed, *self.failed)
         times = (age for job in jobs for age in (job.started, job.finished) if age is not None)
         return min((*events, *times), default=None)

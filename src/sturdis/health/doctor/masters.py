@@ -80,32 +80,36 @@ def _with_workers(
         return activity
     activities = [node.activity for node in nodes if isinstance(node.activity, ServerActivity)]
     clients = [*activity.clients]
-    for samples in activity.seen_queues:
-        if not activity.named_for(samples.queue):
+    for samples in activity.visible_queues:
+        if not activity.get_named_clients(samples.queue):
             for other in activities:
-                clients += other.named_for(samples.queue)
+                clients += other.get_named_clients(samples.queue)
     return structs.replace(activity, clients=tuple(clients))
 
 
 def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str]) -> Diagnoses:
     """Merge per-master results, labeling each node-specific finding with its master."""
-    named = [(node_name(node.target), node) for node in nodes]
-    shared, per_node = {}, []
-    for name, node in named:
+    named_nodes = [(node_name(node.target), node) for node in nodes]
+    cluster_findings, per_node = {}, []
+    for name, node in named_nodes:
         for finding in node.found:
             if finding.id in OF_THE_CLUSTER:
-                shared[finding.id] = finding
+                cluster_findings[finding.id] = finding
             else:
                 per_node.append(structs.replace(finding, node=name))
-    unseen = (
-        *(Unseen(f"{name}: {gap.reason}", gap.ids) for name, node in named for gap in node.unseen),
+    unavailable = (
+        *(
+            Unseen(f"{name}: {gap.reason}", gap.ids)
+            for name, node in named_nodes
+            for gap in node.unseen
+        ),
         *(Unseen(f"{node_name(name)}: {why}", ("masters",)) for name, why in unreached.items()),
     )
     return Diagnoses(
         target,
-        ranked([*shared.values(), *per_node]),
-        unseen,
-        tuple(f"{name}: {note}" for name, node in named for note in node.notes),
+        ranked([*cluster_findings.values(), *per_node]),
+        unavailable,
+        tuple(f"{name}: {note}" for name, node in named_nodes for note in node.notes),
         coverage=sum_coverage(
             {node.target: node.coverage or Coverage() for node in nodes}, unreached
         ),
@@ -115,7 +119,7 @@ def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str])
         concerns=[concern for node in nodes for concern in node.concerns],
         timeline=[
             moment if moment.place else structs.replace(moment, event=f"{name}: {moment.event}")
-            for name, node in named
+            for name, node in named_nodes
             for moment in node.timeline
         ],
         examined_at=max(filter(None, (node.examined_at for node in nodes)), default=None),
@@ -158,7 +162,7 @@ def mend_each(
             "every node. To list the nodes, run:\n"
             f"  {server.commands.redis('cluster', 'nodes')}",
         )
-    is_replica = server.slots is not None and not server.slots.own
+    is_replica = server.slots is not None and not server.slots.local_slots
     nodes = (*server.masters, *([server.address] if named_too and is_replica else ()))
     results: list[Result] = []
     errors: list[DataError | TargetError] = []

@@ -18,14 +18,16 @@ def examine(group: Path) -> Diagnoses:
     """Report each server's data and any problems for the deployment in `group`."""
     contents = [holdings.read(group / name) for name in members.SERVERS]
     notes = members.describe(contents).splitlines()
-    unseen = [
-        Unseen(holding.problem, ("files",)) for holding in contents if holding.state == "unseen"
+    unavailable = [
+        Unseen(member_data.problem, ("files",))
+        for member_data in contents
+        if member_data.state == "unseen"
     ]
-    diagnoses = Diagnoses(str(group), (), unseen, notes)
+    diagnoses = Diagnoses(str(group), (), unavailable, notes)
     if _runs(group):  # files that are being replaced may look damaged, and no election is due
         return with_running(diagnoses, group)
     copies = _copies(group, PLAIN, is_running=False)
-    return diagnoses.plus(*_of_stopped(group, contents), notes=copies)
+    return diagnoses.with_findings(*_of_stopped(group, contents), notes=copies)
 
 
 def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> Diagnoses:
@@ -41,22 +43,26 @@ def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> D
         )
         for name in members.stopped(group)
     ]
-    return found.plus(*stopped, *_without_files(group), notes=_copies(group, commands))
+    return found.with_findings(*stopped, *_without_files(group), notes=_copies(group, commands))
 
 
 def _without_files(group: Path) -> Iterator[Diagnosis]:
     """Yield the running servers whose append-only file was deleted."""
     for name in members.SERVERS:
-        if data_folder.is_served(group / name) and (gone := holdings.deleted_file(group / name)):
+        if data_folder.is_served(group / name) and (
+            deleted_path := holdings.deleted_file(group / name)
+        ):
             port = members.port_of(group / name)
-            member = PLAIN.sturdis("cli", "--target", f"redis://127.0.0.1:{port}", "bgrewriteaof")
+            rewrite_command = PLAIN.sturdis(
+                "cli", "--target", f"redis://127.0.0.1:{port}", "bgrewriteaof"
+            )
             yield Diagnosis(
                 "member.unsaved",
                 Severity.SERIOUS,
                 f"{name} is running, but its append-only file was deleted",
-                f"{gone} is missing",
+                f"{deleted_path} is missing",
                 "This server's data exists only in memory, and is lost when the server stops.",
-                f"do not stop the server. Rewrite its append-only file from memory:\n  {member}",
+                f"do not stop the server. Rewrite its append-only file from memory:\n  {rewrite_command}",
             )
 
 
@@ -80,8 +86,8 @@ def _of_stopped(group: Path, contents: Sequence[Holding]) -> Iterator[Diagnosis]
         )
         return
     yield from _lacking(group, contents, evidence)
-    for name, holding in zip(members.SERVERS, contents, strict=True):
-        if holding.state == "damaged":
+    for name, member_data in zip(members.SERVERS, contents, strict=True):
+        if member_data.state == "damaged":
             yield Diagnosis(
                 "member.damaged",
                 Severity.SERIOUS,
@@ -109,8 +115,8 @@ def _lacking(group: Path, contents: Sequence[Holding], evidence: str) -> Iterato
         )
     empty = [
         name
-        for name, holding in zip(members.SERVERS, contents, strict=True)
-        if holding.state == "empty"
+        for name, member_data in zip(members.SERVERS, contents, strict=True)
+        if member_data.state == "empty"
     ]
     if 0 < len(empty) < len(contents):
         yield Diagnosis(

@@ -45,13 +45,15 @@ def observe(cluster: Cluster, spec: Spec) -> dict[str, PodMember]:
     return pods
 
 
-def _ask(cluster: Cluster, spec: Spec, number: int, *words: str) -> PodMember:
-    place = objects.place(spec, number)
-    command = ["sh", "-c", pod_scripts.member_script(), "sh", *words]
-    result = streams.run_program(cluster, place.pod, place.container, command, seconds=SECONDS)
+def _ask(cluster: Cluster, spec: Spec, number: int, *args: str) -> PodMember:
+    deployment = objects.place(spec, number)
+    command = ["sh", "-c", pod_scripts.member_script(), "sh", *args]
+    result = streams.run_program(
+        cluster, deployment.pod, deployment.container, command, seconds=SECONDS
+    )
     match result.out.decode(errors="replace").splitlines():
-        case [role, holding, *copies]:
-            return PodMember(election.parse_holding(holding), role, copies, place.container)
+        case [role, data_line, *copies]:
+            return PodMember(election.parse_holding(data_line), role, copies, deployment.container)
     return PodMember(Holding("unseen", problem=result.err.decode(errors="replace").strip()))
 
 
@@ -69,19 +71,19 @@ def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Comm
             )
     candidates = _loadable(pods)
     if not candidates or any(pod.role == "master" for pod in pods.values()):
-        return found.plus(notes=copies)
+        return found.with_findings(notes=copies)
     best = max(candidates, key=lambda name: pods[name].holding.position)
     why = "The pods are electing a master, which takes up to a minute."
     if election.elect([pod.holding for pod in pods.values()], None) is None:
         why = "A server that is missing or damaged may have had newer data than the others."
-    do = (
+    advice = (
         "wait for the election, or bring the missing pods back\n"
         f"Alternatively, choose a master yourself, such as {best}. The other pods' data is kept:\n"
         f"  {commands.sturdis('doctor', '--promote', best)}"
     )
     what, evidence = "no server is the master", _describe(pods)
-    undecided = Diagnosis("member.undecided", Severity.CRITICAL, what, evidence, why, do)
-    return found.plus(undecided, notes=copies)
+    finding = Diagnosis("member.undecided", Severity.CRITICAL, what, evidence, why, advice)
+    return found.with_findings(finding, notes=copies)
 
 
 def promote(cluster: Cluster, spec: Spec, pod: str, *, dry_run: bool = False) -> None:

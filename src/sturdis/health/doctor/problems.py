@@ -58,12 +58,12 @@ class Problem(Struct, frozen=True):
     @property
     def findings(self) -> list[Diagnosis]:
         """The primary and related findings."""
-        return [finding for fold in (self.main, *self.related) for finding in fold]
+        return [finding for group in (self.main, *self.related) for finding in group]
 
     @property
     def is_wrong_now(self) -> bool:
         """Whether the problem currently affects jobs, as opposed to being a warning."""
-        return any(finding.is_wrong_now for finding in self.findings)
+        return any(finding.is_active_problem for finding in self.findings)
 
 
 def grouped(findings: Sequence[Diagnosis]) -> list[Problem]:
@@ -71,7 +71,7 @@ def grouped(findings: Sequence[Diagnosis]) -> list[Problem]:
     causes = _Causes(findings)
     by_main: dict[object, tuple[list[Diagnosis], list[Diagnosis]]] = {}
     for finding in sorted(findings, key=lambda finding: not finding.losses):
-        root = causes.root_of(finding)
+        root = causes.find_root_cause(finding)
         main, related = by_main.setdefault(_fold_key(root), ([], []))
         (main if root is finding else related).append(finding)
     return [Problem(main, folded(related)) for main, related in by_main.values()]
@@ -79,49 +79,49 @@ def grouped(findings: Sequence[Diagnosis]) -> list[Problem]:
 
 def folded(findings: Sequence[Diagnosis]) -> list[Fold]:
     """Group findings that share a headline, preserving their order."""
-    folds: dict[object, list[Diagnosis]] = {}
+    groups: dict[object, list[Diagnosis]] = {}
     for finding in findings:
-        folds.setdefault(_fold_key(finding), []).append(finding)
-    return list(folds.values())
+        groups.setdefault(_fold_key(finding), []).append(finding)
+    return list(groups.values())
 
 
 def _fold_key(finding: Diagnosis) -> object:
-    return finding.id, finding.what, finding.severity, finding.is_wrong_now, finding.node
+    return finding.id, finding.what, finding.severity, finding.is_active_problem, finding.node
 
 
 class _Causes:
     """Finds the cause of a finding among the findings of its queue and of the server."""
 
     def __init__(self, findings: Sequence[Diagnosis]) -> None:
-        self._by_place: dict[str, list[Diagnosis]] = {}
+        self._by_queue: dict[str, list[Diagnosis]] = {}
         for finding in findings:
-            self._by_place.setdefault(finding.place, []).append(finding)
+            self._by_queue.setdefault(finding.place, []).append(finding)
 
-    def root_of(self, finding: Diagnosis) -> Diagnosis:
+    def find_root_cause(self, finding: Diagnosis) -> Diagnosis:
         """Return a finding's root cause, or the finding itself if the causes form a cycle."""
         chain = [finding]
-        while cause := next(self._causes_of(chain[-1]), None):
+        while cause := next(self._iter_causes(chain[-1]), None):
             if cause in chain:
                 return finding
             chain.append(cause)
         return chain[-1]
 
-    def _causes_of(self, finding: Diagnosis) -> Iterator[Diagnosis]:
-        for place in dict.fromkeys(("", finding.place)):
-            for other in self._by_place.get(place, ()):
-                is_here = other.node in ("", finding.node)
-                if other is not finding and is_here and _explains(other, finding):
+    def _iter_causes(self, finding: Diagnosis) -> Iterator[Diagnosis]:
+        for queue_name in dict.fromkeys(("", finding.place)):
+            for other in self._by_queue.get(queue_name, ()):
+                is_same_node = other.node in ("", finding.node)
+                if other is not finding and is_same_node and _explains(other, finding):
                     yield other
 
 
 def _explains(cause: Diagnosis, effect: Diagnosis) -> bool:
     if effect.caused_by == cause.id:
         return effect.is_over or not cause.is_over
-    if effect.is_over or not cause.is_wrong_now:
+    if effect.is_over or not cause.is_active_problem:
         return False
-    of_losses = (
+    loss_related_ids = (
         name
         for loss in cause.losses
         for name in RELATED_TO_LOSS.get(loss.kind, _RELATED_TO_DELETION)
     )
-    return effect.id in (*RELATED.get(cause.id, ()), *of_losses)
+    return effect.id in (*RELATED.get(cause.id, ()), *loss_related_ids)

@@ -71,10 +71,10 @@ def judge(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
     activity = expected.attach(deployment.activity, expectations.parse(spec.expect))
     deployment = replace(deployment, activity=activity)
     objects = (Unseen(gap.reason, ("cluster",)) for gap in deployment.unseen)
-    unseen = (*objects, *_unseen(spec, deployment, is_lost=_is_lost(deployment)))
+    unavailable = (*objects, *_unseen(spec, deployment, is_lost=_is_lost(deployment)))
     diagnoses = _ranked(tuple(_found(spec, deployment)))
     notes = doctor_server.running_notes(deployment.activity, deployment.commands)
-    result = Diagnoses(deployment.target, diagnoses, _distinct(unseen), notes)
+    result = Diagnoses(deployment.target, diagnoses, _distinct(unavailable), notes)
     return _with_activity(result, deployment.server, activity, deployment.commands)
 
 
@@ -87,16 +87,16 @@ def judge_server(spec: Spec, deployment: RunningServer) -> Diagnoses:
         *doctor_server.diagnose_cut_writes(facts, deployment.files, deployment.log),
         *doctor_server.diagnose_running(spec, facts, activity),
     )
-    unseen = (
+    unavailable = (
         *doctor_server.unseen_running(spec, facts, activity),
         *doctor_server.unseen_files(deployment.files),
     )
-    has_workers = isinstance(activity, ServerActivity) and activity.listened_to
+    has_workers = isinstance(activity, ServerActivity) and activity.queues_with_workers
     notes = (
         *(() if has_workers else doctor_server.cache_notes(facts)),
         *doctor_server.running_notes(activity, facts.commands),
     )
-    result = Diagnoses(deployment.target, _ranked(diagnoses), _distinct(unseen), notes)
+    result = Diagnoses(deployment.target, _ranked(diagnoses), _distinct(unavailable), notes)
     return _with_activity(result, facts, activity, facts.commands)
 
 
@@ -116,16 +116,16 @@ def _with_activity(
     )
     if isinstance(activity, Unseen):
         return result
-    troubled = {diagnosis.place for diagnosis in result.found if diagnosis.is_wrong_now}
+    affected_queues = {diagnosis.place for diagnosis in result.found if diagnosis.is_active_problem}
     failing = {diagnosis.place for diagnosis in result.found if diagnosis.id == "jobs.failing"}
     return replace(
         result,
-        queues=[samples.queue for samples in activity.seen_queues],
+        queues=[samples.queue for samples in activity.visible_queues],
         states=tuple(vitals.states(activity)),
-        facts=tuple(vitals.unusual(activity, troubled, failing)),
+        facts=tuple(vitals.unusual(activity, affected_queues, failing)),
         concerns=(*restarts.concerns(activity), *vitals.concerns(activity)),
         doubtful=tuple(vitals.doubtful(activity)),
-        last_completion=vitals.last_completion(activity.seen_queues),
+        last_completion=vitals.last_completion(activity.visible_queues),
         timeline=() if activity.repeats else tuple(timeline.moments(activity)),
         examined_at=timeline.now_of(activity),
     )
@@ -133,8 +133,8 @@ def _with_activity(
 
 def judge_files(target: str, files: DataFiles | NotVisible | Unseen) -> Diagnoses:
     """Return a data directory's problems, most severe first."""
-    unseen = [files] if isinstance(files, NotVisible) else doctor_server.unseen_files(files)
-    reasons = tuple(Unseen(missing.reason, ("files",)) for missing in unseen)
+    unavailable = [files] if isinstance(files, NotVisible) else doctor_server.unseen_files(files)
+    reasons = tuple(Unseen(missing.reason, ("files",)) for missing in unavailable)
     notes = files.notes if isinstance(files, DataFiles) else ()
     return Diagnoses(target, _ranked(doctor_server.of_files(files, PLAIN)), reasons, notes)
 
@@ -171,13 +171,13 @@ def _unseen(spec: Spec, deployment: DeploymentFacts, *, is_lost: bool) -> Iterat
             yield from doctor_server.unseen_running(spec, deployment.server, deployment.activity)
 
 
-def _distinct(unseen: Sequence[Unseen]) -> tuple[Unseen, ...]:
+def _distinct(unavailable: Sequence[Unseen]) -> tuple[Unseen, ...]:
     """Merge duplicate reasons, such as a denied CONFIG GET reported once per setting."""
-    reasons = dict.fromkeys(missing.reason for missing in unseen)
+    reasons = dict.fromkeys(missing.reason for missing in unavailable)
     distinct = []
     for reason in reasons:
         if not any(other != reason and other in reason for other in reasons):
-            ids = (name for gap in unseen if reason in gap.reason for name in ids_of(gap))
+            ids = (name for gap in unavailable if reason in gap.reason for name in ids_of(gap))
             distinct.append(Unseen(reason, tuple(dict.fromkeys(ids))))
     return tuple(distinct)
 
@@ -223,11 +223,11 @@ def doctor(
             "automatically",
             do=f"pass the server's address:\n  {sturdis()} doctor ADDRESS --archive STORE",
         )
-    rules = ignoring.parse(ignore).plus(spec.ignore if spec else ())
-    stated = (expect,) if isinstance(expect, str) else tuple(expect)
-    expectations.parse(stated)
+    rules = ignoring.parse(ignore).with_rules(spec.ignore if spec else ())
+    queue_rules = (expect,) if isinstance(expect, str) else tuple(expect)
+    expectations.parse(queue_rules)
     routine = routine or Routine(repeats=False)
-    result = accept(_diagnose(target, spec, data, store, stated, routine=routine), rules)
+    result = accept(_diagnose(target, spec, data, store, queue_rules, routine=routine), rules)
     explain.log_result(result)
     return result
 
@@ -250,30 +250,39 @@ def _diagnose(
         from sturdis.health.doctor.observe.cluster import ClusterObserver
         from sturdis.health.verify.environment import connect_as_deployed
 
-        with connect_as_deployed(target, spec) as (cluster, wanted):
-            deployment = ClusterObserver(cluster, wanted, target.password).look(routine)
-            diagnoses = judge(_expecting(wanted, expect), deployment)
-            diagnoses = _with_passed(diagnoses, wanted, deployment.server)
+        with connect_as_deployed(target, spec) as (cluster, resolved_spec):
+            deployment = ClusterObserver(cluster, resolved_spec, target.password).collect_facts(
+                routine
+            )
+            diagnoses = judge(_expecting(resolved_spec, expect), deployment)
+            diagnoses = _with_passed(diagnoses, resolved_spec, deployment.server)
             # Checking the backup requires the server.
             if isinstance(deployment.server, ServerFacts):
                 state = deployment.state
                 diagnoses = with_deployed_archive(
-                    diagnoses, cluster, wanted, state.archiver, state.stateful_set
+                    diagnoses, cluster, resolved_spec, state.archiver, state.stateful_set
                 )
-            return accept(_with_pods(diagnoses, cluster, wanted), ignoring.parse(wanted.ignore))
-    located = locate(target, reads_only=True)
-    promised = None if spec and only_ignores(spec) else spec
-    of_up = ignoring.parse(located.running.spec.ignore if located.running and not spec else ())
-    if spec and not promised:
+            return accept(
+                _with_pods(diagnoses, cluster, resolved_spec), ignoring.parse(resolved_spec.ignore)
+            )
+    resolved_target = locate(target, reads_only=True)
+    effective_spec = None if spec and only_ignores(spec) else spec
+    local_ignore_rules = ignoring.parse(
+        resolved_target.running.spec.ignore if resolved_target.running and not spec else ()
+    )
+    if spec and not effective_spec:
         expect = (*spec.expect, *expect)
     try:
-        return accept(_examine(enter(located), promised, store, expect, routine), of_up)
+        return accept(
+            _examine(enter(resolved_target), effective_spec, store, expect, routine),
+            local_ignore_rules,
+        )
     except NearlyFullError as error:
         if routine.repeats:  # `watch` alerts that it cannot monitor the server
             raise
-        return accept(unreadable.diagnose_info(located, error), of_up)
+        return accept(unreadable.diagnose_info(resolved_target, error), local_ignore_rules)
     except TargetError as error:
-        if refusal := unreadable.diagnose_refusal(located, error):
+        if refusal := unreadable.diagnose_refusal(resolved_target, error):
             return refusal
         raise
 
@@ -291,10 +300,14 @@ def _examine(
     if server.kind == "cluster":
         diagnoses = _examine_masters(server, spec, expect, routine)
         return with_archive(diagnoses, server, store, expect, repeats=routine.repeats)
-    observed = observe_server.observe(server, has_spec=spec is not None, routine=routine)
-    promised = _expecting(spec or Spec(), expect)
-    diagnoses = _with_passed(_judge_with_files(promised, observed), promised, observed.server)
-    diagnoses = with_archive(diagnoses, server, store, promised.expect, repeats=routine.repeats)
+    server_state = observe_server.observe(server, has_spec=spec is not None, routine=routine)
+    effective_spec = _expecting(spec or Spec(), expect)
+    diagnoses = _with_passed(
+        _judge_with_files(effective_spec, server_state), effective_spec, server_state.server
+    )
+    diagnoses = with_archive(
+        diagnoses, server, store, effective_spec.expect, repeats=routine.repeats
+    )
     group = data_folder.group_of(Path(server.running.at.data)) if server.running else None
     return members.with_running(diagnoses, group, server.commands) if group else diagnoses
 
@@ -319,22 +332,22 @@ def promote(
     from sturdis.health.doctor import pod_members
     from sturdis.health.verify.environment import connect_as_deployed
 
-    with connect_as_deployed(request, spec) as (cluster, wanted):
-        pod_members.promote(cluster, wanted, pod, dry_run=dry_run)
+    with connect_as_deployed(request, spec) as (cluster, resolved_spec):
+        pod_members.promote(cluster, resolved_spec, pod, dry_run=dry_run)
 
 
-def _judge_with_files(spec: Spec, observed: RunningServer) -> Diagnoses:
-    notes = doctor_server.file_notes(observed.server, observed.files)
-    return judge_server(spec, observed).plus(notes=notes)
+def _judge_with_files(spec: Spec, server_state: RunningServer) -> Diagnoses:
+    notes = doctor_server.file_notes(server_state.server, server_state.files)
+    return judge_server(spec, server_state).with_findings(notes=notes)
 
 
 def _examine_masters(
     cluster: Reached, spec: Spec | None, expect: Sequence[str], routine: Routine
 ) -> Diagnoses:
     nodes, unreached = masters.observe(cluster, has_spec=spec is not None, routine=routine)
-    promised = _expecting(spec or Spec(), expect)
-    diagnoses = [_judge_with_files(promised, node) for node in nodes]
-    reports = [checks.check_and_log(promised, node.server) for node in nodes]
+    effective_spec = _expecting(spec or Spec(), expect)
+    diagnoses = [_judge_with_files(effective_spec, node) for node in nodes]
+    reports = [checks.check_and_log(effective_spec, node.server) for node in nodes]
     findings = merge_reports(cluster.name, reports, unreached).findings
     passed = [finding for finding in findings if finding.verdict is Verdict.PASS]
     steps = jobs.next_steps(NOT_SAMPLED, cluster.commands)
@@ -351,19 +364,19 @@ def _with_passed(diagnoses: Diagnoses, spec: Spec, server: ServerFacts | Unseen)
 
 
 def _mend_each(
-    server: Reached, option: str, mend: Callable[[Reached], _Result], *, named_too: bool = False
+    server: Reached, option: str, repair: Callable[[Reached], _Result], *, named_too: bool = False
 ) -> list[_Result]:
     def attempt(node: Reached) -> _Result | None:
         try:
-            return mend(node)
+            return repair(node)
         except PlanOnly:
             return None
 
     results = masters.mend_each(server, option, attempt, named_too=named_too)
-    done = [result for result in results if result is not None]
-    if len(done) < len(results):
+    completed = [result for result in results if result is not None]
+    if len(completed) < len(results):
         raise PlanOnly
-    return done
+    return completed
 
 
 def heal(
@@ -390,12 +403,12 @@ def heal(
         ClusterError: There is no such cluster or pod, or the user may not reach its port.
     """
 
-    def mend(node: Reached) -> Healed:
+    def repair(node: Reached) -> Healed:
         return heal_server(HealTarget(node.address, node.name), node.commands, agree, done)
 
     with reach(target, spec, redis_url=True) as server:
         reached(server)
-        results = _mend_each(server, "--heal", mend)
+        results = _mend_each(server, "--heal", repair)
     if server.kind != "cluster":
         return results[0]
     steps = tuple(f"{result.target}: {step}" for result in results for step in result.steps)
@@ -426,18 +439,18 @@ def switch_on(
     from sturdis.health.doctor.mend.switch_on import SwitchedOn
     from sturdis.health.doctor.mend.switch_on import switch_on as turn_on
 
-    def mend(node: Reached) -> SwitchedOn:
+    def repair(node: Reached) -> SwitchedOn:
         return turn_on(node.address, node.name, node.commands, agree, done)
 
     with reach(target, spec, redis_url=True) as server:
         reached(server)
-        results = _mend_each(server, "--append-only", mend, named_too=True)
+        results = _mend_each(server, "--append-only", repair, named_too=True)
     if server.kind != "cluster":
         return results[0]
-    kept = tuple(path for result in results for path in result.kept)
+    backup_paths = tuple(path for result in results for path in result.kept)
     seconds = sum(result.seconds for result in results)
     verify = server.commands.sturdis("verify")
-    return SwitchedOn(results[0].facts, kept, seconds, verify, tuple(results))
+    return SwitchedOn(results[0].facts, backup_paths, seconds, verify, tuple(results))
 
 
 def free_memory(
@@ -464,7 +477,7 @@ def free_memory(
     """
     from sturdis.health.doctor.mend import cleanup
 
-    def mend(node: Reached) -> "Freed":
+    def repair(node: Reached) -> "Freed":
         return cleanup.free_memory(
             node.address,
             node.name,
@@ -478,7 +491,7 @@ def free_memory(
     with reach(target, spec, redis_url=True) as server:
         server.require_master("doctor --free-memory")
         reached(server)
-        results = _mend_each(server, "--free-memory", mend)
+        results = _mend_each(server, "--free-memory", repair)
     return cleanup.sum_freed(server.name, results) if server.kind == "cluster" else results[0]
 
 
@@ -522,13 +535,17 @@ def declare_off(
     from sturdis.health.verify.environment import connect_as_deployed
     from sturdis.model.render.network import lost_node_notice
 
-    with connect_as_deployed(request, spec) as (cluster, wanted):
-        named = observe_cluster.find_node(cluster, node)
-        observer = observe_cluster.ClusterObserver(cluster, wanted, request.password, on_node=node)
-        facts = observer.look()
-        seconds = restart_seconds(wanted) + progress.SPARE_SECONDS
-        plan = nodes.off(named, facts, seconds, clients_hang=bool(lost_node_notice(wanted)))
-        missing = cluster.missing(nodes.rights(wanted.namespace))
+    with connect_as_deployed(request, spec) as (cluster, resolved_spec):
+        node_info = observe_cluster.find_node(cluster, node)
+        observer = observe_cluster.ClusterObserver(
+            cluster, resolved_spec, request.password, on_node=node
+        )
+        facts = observer.collect_facts()
+        seconds = restart_seconds(resolved_spec) + progress.SPARE_SECONDS
+        plan = nodes.off(
+            node_info, facts, seconds, clients_hang=bool(lost_node_notice(resolved_spec))
+        )
+        missing = cluster.find_missing_permissions(nodes.rights(resolved_spec.namespace))
         rights.refuse_unallowed(missing, cluster.commands)
         agree(plan)
         start = time.monotonic()
@@ -537,9 +554,11 @@ def declare_off(
             done(f"set the taint {nodes.SPELLED} on node {node}")
         if plan.pod_uid is not None:
             # Don't wait for the pod garbage collector, which only runs every 20s.
-            observe_cluster.delete_pod(cluster, wanted, plan.pod_uid, plan.pod_name)
+            observe_cluster.delete_pod(cluster, resolved_spec, plan.pod_uid, plan.pod_name)
             done(f"deleted pod {plan.pod_name}")
-        return MovedPod(plan, _follow(cluster, wanted, plan, waiting), time.monotonic() - start)
+        return MovedPod(
+            plan, _follow(cluster, resolved_spec, plan, waiting), time.monotonic() - start
+        )
 
 
 def _follow(
@@ -554,13 +573,13 @@ def _follow(
     commands = cluster.commands
     member = int(plan.pod_name.rpartition("-")[2]) if metadata.is_replicated(spec) else None
     state = watch.wait(
-        watch.DeploymentWatch(cluster, spec, plan.seconds, member).scenes(),
+        watch.DeploymentWatch(cluster, spec, plan.seconds, member).watch_states(),
         has_moved,
         lambda state: (progress.stage(state), troubles(state, commands)),
         waiting,
     )
     if isinstance(state, Progress):
-        raise state.overdue(
+        raise state.timeout_error(
             "cluster.not_serving",
             (
                 f"node {plan.node} is marked as powered off, but {plan.pod_name} is not ready on "
@@ -588,10 +607,10 @@ def declare_returned(
     from sturdis.access.kubernetes.api import connect
     from sturdis.health.doctor.observe import cluster as observe_cluster
 
-    with connect(request, spec or load_spec()) as (cluster, _wanted):
+    with connect(request, spec or load_spec()) as (cluster, _spec):
         if not nodes.returned(observe_cluster.find_node(cluster, node), cluster.commands):
             return False
-        missing = cluster.missing([Right("patch", NODE, "")])
+        missing = cluster.find_missing_permissions([Right("patch", NODE, "")])
         rights.refuse_unallowed(missing, cluster.commands)
         if not dry_run:
             observe_cluster.remove_taint(cluster, node)

@@ -22,27 +22,29 @@ def only_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
     is_complete = result.coverage is not None and result.coverage.is_complete
     if missing and queues and is_complete and not _has_server_problem(result):
         raise _no_such_queue(missing[0], existing, result)
-    others = {str(queue) for queue in queues if {queue.name, queue.base}.isdisjoint(names)}
-    states = [state for state in result.states if str(state.queue) not in others]
+    excluded = {str(queue) for queue in queues if {queue.name, queue.base}.isdisjoint(names)}
+    states = [state for state in result.states if str(state.queue) not in excluded]
 
-    def selected(findings: Sequence[Diagnosis]) -> list[Diagnosis]:
-        return [finding for finding in findings if finding.place not in others]
+    def filter_findings(findings: Sequence[Diagnosis]) -> list[Diagnosis]:
+        return [finding for finding in findings if finding.place not in excluded]
 
-    notes = [note for note in result.notes if note.partition(": ")[0] not in others]
+    notes = [note for note in result.notes if note.partition(": ")[0] not in excluded]
     has_search_failed = not queues and result.coverage is not None and result.coverage.failures
     if not has_search_failed:
         notes += (f"no queue named {printable(name)} was found" for name in missing)
     return replace(
         result,
-        found=selected(result.found),
-        accepted=selected(result.accepted),
-        queues=[queue for queue in result.queues if str(queue) not in others],
+        found=filter_findings(result.found),
+        accepted=filter_findings(result.accepted),
+        queues=[queue for queue in result.queues if str(queue) not in excluded],
         states=states,
         notes=notes,
-        facts=[(place, fact) for place, fact in result.facts if place not in others],
-        concerns=[concern for concern in result.concerns if concern.place not in others],
-        timeline=[moment for moment in result.timeline if moment.place not in others],
-        doubtful=[place for place in result.doubtful if place not in others],
+        facts=[
+            (queue_name, fact) for queue_name, fact in result.facts if queue_name not in excluded
+        ],
+        concerns=[concern for concern in result.concerns if concern.place not in excluded],
+        timeline=[moment for moment in result.timeline if moment.place not in excluded],
+        doubtful=[queue_name for queue_name in result.doubtful if queue_name not in excluded],
         last_completion=min(
             filter(None, (state.last_completion for state in states)), default=None
         ),
@@ -50,12 +52,12 @@ def only_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
 
 
 def _has_server_problem(result: Diagnoses) -> bool:
-    return any(finding.is_wrong_now and not finding.queue for finding in result.found)
+    return any(finding.is_active_problem and not finding.queue for finding in result.found)
 
 
 def _no_such_queue(name: str, existing: set[str], result: Diagnoses) -> UsageError:
-    meant = closest(name, sorted(existing))
-    hint = f'. Did you mean "{printable(meant)}"?' if meant else ""
+    suggestion = closest(name, sorted(existing))
+    hint = f'. Did you mean "{printable(suggestion)}"?' if suggestion else ""
     return UsageError(
         "usage",
         f"there is no queue named {printable(name)} on {result.target}",

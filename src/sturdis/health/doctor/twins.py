@@ -68,26 +68,28 @@ def add_of(job: bytes, fields: Mapping[bytes, bytes]) -> Add | None:
 
 def among(adds: Iterable[Add]) -> Twins:
     """Group the jobs that have equal name and data and were added close together."""
-    equal: dict[tuple[str, bytes], list[Add]] = {}
-    for add in sorted(adds):
-        equal.setdefault((add.name, add.content), []).append(add)
-    sets = [copies for same in equal.values() if len(same) > 1 for copies in _sets(same)]
-    sets.sort(key=lambda copies: -copies[0].seconds)
-    return Twins(sum(map(len, equal.values())), sets)
+    jobs_by_content: dict[tuple[str, bytes], list[Add]] = {}
+    for job in sorted(adds):
+        jobs_by_content.setdefault((job.name, job.content), []).append(job)
+    groups = [
+        copies for jobs in jobs_by_content.values() if len(jobs) > 1 for copies in _sets(jobs)
+    ]
+    groups.sort(key=lambda copies: -copies[0].seconds)
+    return Twins(sum(map(len, jobs_by_content.values())), groups)
 
 
-def _sets(same: Sequence[Add]) -> list[Sequence[Add]]:
+def _sets(jobs: Sequence[Add]) -> list[Sequence[Add]]:
     """Return the groups of duplicates among identical jobs, which must be sorted by time."""
-    if len(same) <= MAX_COPIES and same[-1].seconds - same[0].seconds <= MAX_SECONDS:
-        return [same] if same[0].has_data else []
+    if len(jobs) <= MAX_COPIES and jobs[-1].seconds - jobs[0].seconds <= MAX_SECONDS:
+        return [jobs] if jobs[0].has_data else []
     # This is a recurring job. A single timer adds it at regular intervals, while duplicate timers
     # add it in bursts.
-    pause = max(later.seconds - add.seconds for add, later in pairwise(same))
-    bursts = [[same[0]]]
-    for add, later in pairwise(same):
-        if later.seconds - add.seconds > min(MAX_SECONDS, pause / PAUSE_FACTOR):
+    max_gap = max(next_job.seconds - job.seconds for job, next_job in pairwise(jobs))
+    bursts = [[jobs[0]]]
+    for job, next_job in pairwise(jobs):
+        if next_job.seconds - job.seconds > min(MAX_SECONDS, max_gap / PAUSE_FACTOR):
             bursts.append([])
-        bursts[-1].append(later)
-    sets: list[Sequence[Add]] = [burst for burst in bursts if 1 < len(burst) <= MAX_COPIES]
-    is_regular = len(sets) > 1 and 2 * sum(map(len, sets)) > len(same)
-    return sets if is_regular and pause >= 1 else []
+        bursts[-1].append(next_job)
+    groups: list[Sequence[Add]] = [burst for burst in bursts if 1 < len(burst) <= MAX_COPIES]
+    is_regular = len(groups) > 1 and 2 * sum(map(len, groups)) > len(jobs)
+    return groups if is_regular and max_gap >= 1 else []

@@ -15,13 +15,13 @@ def diagnose_refusal(target: ResolvedTarget, error: TargetError) -> Diagnoses | 
     """Return the result for an exhausted command quota or connection limit, and otherwise None."""
     if error.code == "target.quota":
         problem = diagnose_quota(error.why)
-        lacking = "commands"
+        resource = "commands"
     elif refusals.TOO_MANY_CLIENTS in error.why:
         problem = refusals.diagnose_full(error.why, target.commands)
-        lacking = "a connection"
+        resource = "a connection"
     else:
         return None
-    gap = Unseen(f"nothing else could be checked without {lacking}", ("connection",))
+    gap = Unseen(f"nothing else could be checked without {resource}", ("connection",))
     return Diagnoses(str(target.address), (problem,), (gap,), coverage=not_searched(gap))
 
 

@@ -50,7 +50,7 @@ class Sample(Struct, frozen=True):
     exists: bool = True
 
     @property
-    def position(self) -> object:
+    def progress_marker(self) -> object:
         """A value that changes whenever a job is started or finished."""
         return self.snapshot.next_jobs, [self.snapshot.counts.get(state) for state in FINISHED]
 
@@ -67,7 +67,10 @@ def reason(first: Sample, now: Sample) -> str:
             now.is_busy,
             "a worker is connected, and the active job has lost its lock (the worker may be busy)",
         ),
-        (now.position != first.position, f"jobs are being processed, {waiting:,} waiting"),
+        (
+            now.progress_marker != first.progress_marker,
+            f"jobs are being processed, {waiting:,} waiting",
+        ),
     )
     return next((why for applies, why in reasons if applies), "")
 
@@ -103,7 +106,7 @@ def conclude(
         return Verdict(name, State.UNKNOWN, why, exists=True)
     waiting = counted(last.snapshot.waiting, "job is", "jobs are")
     why = f"{waiting} waiting, and no job was picked up in {seconds:.0f}s"
-    release = last.snapshot.release
-    known = releases.defects(release, by_sentinels=False)
-    upgrade = f", and upgrade BullMQ {release} to {known[0].better}" if known else ""
+    version = last.snapshot.release
+    known_bugs = releases.defects(version, by_sentinels=False)
+    upgrade = f", and upgrade BullMQ {version} to {known_bugs[0].better}" if known_bugs else ""
     return Verdict(name, State.STUCK, f"{why}. Restart the workers{upgrade}", exists=True)

@@ -81,13 +81,13 @@ def probe(
         TargetError: `target.none` or `target.ambiguous`.
         ClusterError: One of `NO_TARGET`.
     """
-    wanted = tuple(map(bullmq.named, names))
+    requested_queues = tuple(map(bullmq.named, names))
     resolved = target if isinstance(target, ClusterRequest) else locate(target, reads_only=True)
     try:
         if not isinstance(resolved, ClusterRequest):
-            return _probe(enter(resolved), str(resolved.address), wanted, seconds)
+            return _probe(enter(resolved), str(resolved.address), requested_queues, seconds)
         with reach(resolved, spec, reads_only=True) as server:
-            return _probe(server, server.name, wanted, seconds)
+            return _probe(server, server.name, requested_queues, seconds)
     except (AccessError, ClusterError, TargetError) as error:
         if error.code in NO_TARGET:
             raise
@@ -98,80 +98,85 @@ def probe(
         name = f"context {resolved.context}" if resolved.context else "the current context"
     else:
         name = str(resolved.address)
-    unknown = (Verdict(queue.base, State.UNKNOWN, why) for queue in wanted)
+    unknown = (Verdict(queue.base, State.UNKNOWN, why) for queue in requested_queues)
     return Probed(name, tuple(unknown), Coverage(databases_searched=0, nodes_searched=0))
 
 
-def _probe(server: Reached, name: str, wanted: Sequence[Queue], seconds: float) -> Probed:
-    with server.link() as link, Masters(link) as masters:
-        verdicts = _watch(masters, wanted, seconds)
+def _probe(server: Reached, name: str, requested_queues: Sequence[Queue], seconds: float) -> Probed:
+    with server.link() as conn, Masters(conn) as masters:
+        verdicts = _watch(masters, requested_queues, seconds)
         coverage = search.updated(Coverage(), masters)
         if missing := [queue for queue, verdict in verdicts.items() if verdict.exists is False]:
             with suppress(RefusedError):  # a user who may not list keys gets no suggestion
-                result = search.search_briefly(link)
+                result = search.search_briefly(conn)
                 coverage, existing = result.coverage, [snapshot.queue for snapshot in result.queues]
                 for queue in missing:
                     verdicts[queue] = judge.missing(queue, suggest.nearest(queue, existing))
-        for queue in set(wanted) - verdicts.keys():
-            verdicts[queue] = Verdict(queue.base, State.UNKNOWN, masters.failure_of(queue))
+        for queue in set(requested_queues) - verdicts.keys():
+            verdicts[queue] = Verdict(queue.base, State.UNKNOWN, masters.get_failure_reason(queue))
     replica_of = server.replica_of if server.kind == "replica" else ""
-    return Probed(name, tuple(verdicts[queue] for queue in wanted), coverage, replica_of)
+    return Probed(name, tuple(verdicts[queue] for queue in requested_queues), coverage, replica_of)
 
 
-def _watch(masters: Masters, wanted: Sequence[Queue], seconds: float) -> dict[Queue, Verdict]:
+def _watch(
+    masters: Masters, requested_queues: Sequence[Queue], seconds: float
+) -> dict[Queue, Verdict]:
     """Sample the queues until each has a verdict, or its master has failed."""
-    refused = {name: _refusals(link) for name, link in masters.links.items()}
-    begun, pause = time.monotonic(), threading.Event()
-    first = last = _sample_all(masters, wanted)
+    initial_rejections = {name: _refusals(conn) for name, conn in masters.links.items()}
+    started_at, pause = time.monotonic(), threading.Event()
+    first = last = _sample_all(masters, requested_queues)
     verdicts = {queue: judge.missing(queue) for queue, sample in first.items() if not sample.exists}
     while True:
-        watched = time.monotonic() - begun
+        elapsed = time.monotonic() - started_at
         for queue, sample in last.items():
             if queue not in verdicts and (why := judge.reason(first[queue], sample)):
                 verdicts[queue] = Verdict(queue.base, State.TAKEN, why, exists=True)
         undecided = [queue for queue in last if queue not in verdicts]
-        if not undecided or watched >= seconds:
+        if not undecided or elapsed >= seconds:
             break
-        pause.wait(min(PAUSE_SECONDS, seconds - watched))
+        pause.wait(min(PAUSE_SECONDS, seconds - elapsed))
         last = _sample_all(masters, undecided)
-    for name, link, its_queues in masters.with_queues(undecided):
-        with masters.using(name):
-            current, is_stale = _refusals(link), _has_lost_master(link)
-            new_refusals = {
-                why: times for why, times in current.items() if times > refused[name].get(why, 0)
+    for name, conn, node_queues in masters.iter_queue_owners(undecided):
+        with masters.use_master(name):
+            current, is_stale = _refusals(conn), _has_lost_master(conn)
+            new_rejections = {
+                why: times
+                for why, times in current.items()
+                if times > initial_rejections[name].get(why, 0)
             }
-            for queue in its_queues:
+            for queue in node_queues:
                 verdicts[queue] = judge.conclude(
-                    queue.base, last[queue], new_refusals, watched, is_stale=is_stale
+                    queue.base, last[queue], new_rejections, elapsed, is_stale=is_stale
                 )
     return verdicts
 
 
-def _sample_all(masters: Masters, wanted: Sequence[Queue]) -> dict[Queue, Sample]:
+def _sample_all(masters: Masters, requested_queues: Sequence[Queue]) -> dict[Queue, Sample]:
     samples: dict[Queue, Sample] = {}
-    for name, link, its_queues in masters.with_queues(wanted):
-        with masters.using(name):
-            samples.update(_samples(masters, link, its_queues))
+    for name, conn, node_queues in masters.iter_queue_owners(requested_queues):
+        with masters.use_master(name):
+            samples.update(_samples(masters, conn, node_queues))
     return samples
 
 
 def _samples(
-    masters: Masters, link: Link, wanted: Sequence[Queue]
+    masters: Masters, conn: Link, requested_queues: Sequence[Queue]
 ) -> Iterator[tuple[Queue, Sample]]:
     existing = {
-        candidate.queue: candidate for candidate in queues.look(link, wanted, late_ms=LATE_MS)
+        candidate.queue: candidate
+        for candidate in queues.look(conn, requested_queues, late_ms=LATE_MS)
     }
-    for queue in wanted:
+    for queue in requested_queues:
         if (snapshot := existing.get(queue)) is None:
             # An empty Bull 3 queue has no meta key, only an ID counter or a stalled-check key.
-            traces = ask(link, [("EXISTS", queue.key(part)) for part in ("id", "stalled-check")])
+            traces = ask(conn, [("EXISTS", queue.key(part)) for part in ("id", "stalled-check")])
             exists = any(map(count, traces)) or _has_worker(masters, queue) is True
             yield queue, Sample(QueueSnapshot(queue), exists=exists)
         elif not snapshot.counts.get("active"):
             yield queue, Sample(snapshot)
         else:
-            (active,) = ask(link, [("LRANGE", queue.key("active"), 0, ACTIVE - 1)])
-            locks = ask(link, [("EXISTS", queue.key(f"{job}:lock")) for job in texts(active)])
+            (active,) = ask(conn, [("LRANGE", queue.key("active"), 0, ACTIVE - 1)])
+            locks = ask(conn, [("EXISTS", queue.key(f"{job}:lock")) for job in texts(active)])
             locked = sum(map(count, locks))
             is_busy = not locked and _has_worker(masters, queue) is not False
             yield queue, Sample(snapshot, locked, is_busy)
@@ -187,15 +192,15 @@ def _has_worker(masters: Masters, queue: Queue) -> bool | None:
     )
 
 
-def _has_lost_master(link: Link) -> bool:
-    answer = info(link, "replication")
-    return not isinstance(answer, Unseen) and answer.get("master_link_status") == "down"
+def _has_lost_master(conn: Link) -> bool:
+    fields = info(conn, "replication")
+    return not isinstance(fields, Unseen) and fields.get("master_link_status") == "down"
 
 
-def _refusals(link: Link) -> Mapping[str, int]:
+def _refusals(conn: Link) -> Mapping[str, int]:
     """Return how often the server has refused writes, by error."""
-    answer = info(link, "errorstats")
-    if isinstance(answer, Unseen):
+    fields = info(conn, "errorstats")
+    if isinstance(fields, Unseen):
         return {}
-    counts = {name: answer.get(f"errorstat_{name}", "") for name in judge.REFUSALS}
+    counts = {name: fields.get(f"errorstat_{name}", "") for name in judge.REFUSALS}
     return {name: int(value.removeprefix("count=")) for name, value in counts.items() if value}

@@ -79,7 +79,7 @@ def ping_from_new_pod(
         port: The port at that address; None: `objects.client_port`.
     """
     try:
-        if not cluster.may("delete", POD, spec.namespace):  # we could not clean up the pod
+        if not cluster.is_allowed("delete", POD, spec.namespace):  # we could not clean up the pod
             return Unseen("not tested from another pod: you do not have permission to delete pods")
         _sweep(cluster, spec, left_seconds)
         return _run_pod(cluster, _pod(spec, image, host, port or objects.client_port(spec)))
@@ -141,12 +141,12 @@ def reason(status: Manifest) -> str:
     return str(status.get("message") or status.get("phase") or "its status is empty")
 
 
-def _sweep(cluster: Cluster, spec: Spec, left_seconds: float) -> None:
+def _sweep(cluster: Cluster, spec: Spec, max_age_seconds: float) -> None:
     """Delete test pods left behind by interrupted runs."""
     now = dt.datetime.now(dt.UTC)
     for pod in cluster.list(POD, spec.namespace, labels=_labels(spec)):
-        created = dt.datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
-        if (now - created).total_seconds() > left_seconds:
+        created_at = dt.datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
+        if (now - created_at).total_seconds() > max_age_seconds:
             ref = Ref(POD, pod["metadata"]["name"], spec.namespace)
             with suppress(ClusterError):
                 cluster.delete(ref, uid=pod["metadata"]["uid"])
@@ -244,7 +244,7 @@ class ClusterTarget(ReachedPod):
         super().__init__(cluster, spec, password, serving=serving)
         self._metrics_url = metrics_url
         self._read_only = read_only
-        self._known = known
+        self._queue_cache = known
 
     def observe(self) -> ServerFacts:
         """Collect the facts about the server and its objects.
@@ -255,13 +255,13 @@ class ClusterTarget(ReachedPod):
         pod_view = kubernetes_pod.look_from_pod(
             self._cluster,
             self._pod,
-            self._place.pod,
-            container=self._place.container,
+            self._deployment.pod,
+            container=self._deployment.container,
             folder=metadata.DATA_FOLDER,
-            host=self._place.host,
-            port=self._client_port(),
+            host=self._deployment.host,
+            port=self._get_client_port(),
         )
-        facts = self._server()
+        facts = self._inspect_server()
         machine: Machine | Unseen = pod_view if isinstance(pod_view, Unseen) else pod_view.machine
         scrape = self._scrape() if self._metrics_url is None else facts.scrape
         return replace(
@@ -269,7 +269,9 @@ class ClusterTarget(ReachedPod):
             address=str(self),
             machine=machine,
             scrape=scrape,
-            cluster=self._objects(pod_view if isinstance(pod_view, Unseen) else pod_view.asked),
+            cluster=self._collect_cluster_facts(
+                pod_view if isinstance(pod_view, Unseen) else pod_view.asked
+            ),
             sentinels=self._serving.sentinels,
         )
 
@@ -281,8 +283,8 @@ class ClusterTarget(ReachedPod):
                 "server copies its data from the new master"
             )
         how = "delete the pod. Its StatefulSet then creates a new pod"
-        agreed = self._cluster.commands.sturdis("verify", "--restart", "--yes")
-        return RestartPlan(str(self), how, restart_seconds(self._spec), agreed)
+        confirm_command = self._cluster.commands.sturdis("verify", "--restart", "--yes")
+        return RestartPlan(str(self), how, restart_seconds(self._spec), confirm_command)
 
     def restart(self) -> Restarted | Refused | Unseen:
         """Restart the server, and return whether a marker survived.
@@ -292,7 +294,7 @@ class ClusterTarget(ReachedPod):
             AccessError: The server refuses the credentials.
             ClusterError: The port cannot be reached.
         """
-        with self.explained():
+        with self.translate_errors():
             return restart_server(self.address, self._delete_pod, restart_seconds(self._spec))
 
     def _delete_pod(self) -> Refused | Unseen | None:
@@ -300,7 +302,7 @@ class ClusterTarget(ReachedPod):
 
         Deleting by UID ensures that a replacement pod is never deleted.
         """
-        pod = self._place.pod
+        pod = self._deployment.pod
         try:
             live = self._cluster.get(pod)
             if live is None:
@@ -311,22 +313,22 @@ class ClusterTarget(ReachedPod):
             return errors.because(error) if forbidden else Refused(f"{error.what}: {error.why}")
         return None
 
-    def _server(self) -> ServerFacts:
+    def _inspect_server(self) -> ServerFacts:
         """Collect facts from the server through the forwarded port."""
         try:
-            with self.explained():
+            with self.translate_errors():
                 return RedisTarget(
                     self.address,
                     self._cluster.commands,
                     metrics_url=self._metrics_url,
                     guarded=self._is_guarded(),
                     read_only=self._read_only,
-                    known=self._known,
+                    known=self._queue_cache,
                 ).observe()
         except (ClusterError, TargetError, AccessError) as error:
-            return self._nothing_seen(errors.because(error))
+            return self._build_unavailable_facts(errors.because(error))
 
-    def _nothing_seen(self, reason: Unseen) -> ServerFacts:
+    def _build_unavailable_facts(self, reason: Unseen) -> ServerFacts:
         return ServerFacts(
             address="",
             commands=self._cluster.commands,
@@ -347,51 +349,53 @@ class ClusterTarget(ReachedPod):
 
     def _is_guarded(self) -> bool:
         """Return whether the pod was started by the spec's start script."""
-        config = self._live(self._place.config)
-        return objects.is_guarded(self._place, self._pod, config)
+        config = self._get_live_object(self._deployment.config)
+        return objects.is_guarded(self._deployment, self._pod, config)
 
     def _scrape(self) -> Scrape | NoScrape | Unseen:
-        pod, port = self._place.pod, workload.exporter_port(self._spec)
+        pod, port = self._deployment.pod, workload.exporter_port(self._spec)
         path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}:{port}/proxy/metrics"
         try:
             # The NetworkPolicy allows Prometheus, but not the API server's proxy.
             if self._spec.access.network_policy:
                 with PortForward(self._cluster, pod, port) as forward:
-                    forward.try_once()
+                    forward.check_access()
                     return http.fetch_through(forward.path, path)
-            return http.read(path, self._cluster.proxied(path))
+            return http.read(path, self._cluster.proxy_get(path))
         except ClusterError as error:
             if error.code in {"cluster.forbidden", "cluster.lost"}:
                 return errors.because(error)
             return NoScrape(path, f"{error.what}: {error.why}")
 
-    def _objects(self, from_its_own_pod: PingFromPod | Unseen) -> ClusterFacts:
+    def _collect_cluster_facts(self, local_ping: PingFromPod | Unseen) -> ClusterFacts:
         is_ready = manifests.is_ready(self._pod)
         return ClusterFacts(
             events=() if is_ready else kubernetes_pod.events(self._cluster, self._spec.namespace),
             logs={} if is_ready else kubernetes_pod.logs(self._cluster, self._pod),
             commands=self._cluster.commands,
             pod=self._pod,
-            claim=self._live(self._place.claim),
-            host=self._place.host,
-            wanted=self._place.wanted,
-            live={ref: self._live(ref) for ref in map(ref_of, self._place.wanted)},
-            services=self._services(),
-            from_another_pod=self._from_another_pod(),
-            from_its_own_pod=from_its_own_pod,
-            prometheuses=self._prometheuses(),
-            namespace_labels=self._namespace_labels(),
-            nodes=self._nodes(),
-            node_down_policy=self._node_down_policy(),
-            open_transaction=self._open_transaction(),
+            claim=self._get_live_object(self._deployment.claim),
+            host=self._deployment.host,
+            wanted=self._deployment.wanted,
+            live={ref: self._get_live_object(ref) for ref in map(ref_of, self._deployment.wanted)},
+            services=self._list_services(),
+            from_another_pod=self._ping_from_test_pod(),
+            from_its_own_pod=local_ping,
+            prometheuses=self._list_prometheus_objects(),
+            namespace_labels=self._get_namespace_labels(),
+            nodes=self._get_pod_nodes(),
+            node_down_policy=self._get_node_down_policy(),
+            open_transaction=self._find_open_transaction(),
         )
 
-    def _open_transaction(self) -> str | Unseen:
+    def _find_open_transaction(self) -> str | Unseen:
         if workload.has_start_script(self._pod):
             return ""
-        return open_transaction.find(self._cluster, self._place.pod, self._place.container)
+        return open_transaction.find(
+            self._cluster, self._deployment.pod, self._deployment.container
+        )
 
-    def _node_down_policy(self) -> Manifest | NotVisible | Unseen:
+    def _get_node_down_policy(self) -> Manifest | NotVisible | Unseen:
         if self._spec.pod.lost_node_seconds is None:
             return Unseen("sturdis.yaml does not set pod.lostNodeSeconds")
         try:
@@ -399,7 +403,7 @@ class ClusterTarget(ReachedPod):
         except ClusterError as error:
             return _unseen(error)
 
-    def _nodes(self) -> dict[str, str] | Unseen:
+    def _get_pod_nodes(self) -> dict[str, str] | Unseen:
         if not metadata.is_replicated(self._spec):
             return {}
         try:
@@ -407,53 +411,57 @@ class ClusterTarget(ReachedPod):
         except ClusterError as error:
             return _unseen(error)
 
-    def _prometheuses(self) -> tuple[Manifest, ...] | Unseen:
+    def _list_prometheus_objects(self) -> tuple[Manifest, ...] | Unseen:
         if not self._spec.monitoring.service_monitor:
             return Unseen("sturdis.yaml does not define a ServiceMonitor")
         try:
-            served = filter(self._cluster.serves, PROMETHEUS_KINDS)
-            return tuple(prometheus for kind in served for prometheus in self._cluster.list(kind))
+            available_kinds = filter(self._cluster.supports_kind, PROMETHEUS_KINDS)
+            return tuple(
+                prometheus for kind in available_kinds for prometheus in self._cluster.list(kind)
+            )
         except ClusterError as error:
             return _unseen(error)
 
-    def _namespace_labels(self) -> dict[str, str] | Unseen:
-        live = self._live(Ref(NAMESPACE, self._spec.namespace))
+    def _get_namespace_labels(self) -> dict[str, str] | Unseen:
+        live = self._get_live_object(Ref(NAMESPACE, self._spec.namespace))
         if isinstance(live, dict):
             return dict(live["metadata"].get("labels") or {})
         return Unseen(live.reason if live else "the namespace does not exist")
 
-    def _live(self, ref: Ref) -> LiveObject:
+    def _get_live_object(self, ref: Ref) -> LiveObject:
         try:
             live = self._cluster.get(ref)
-            if live is None and ref.kind.group and not self._cluster.serves(ref.kind):
+            if live is None and ref.kind.group and not self._cluster.supports_kind(ref.kind):
                 return NotVisible(f"the cluster has no {ref.kind.kind} resource type")
         except ClusterError as error:
             return _unseen(error)
         return live
 
-    def _services(self) -> tuple[Manifest, ...] | Unseen:
+    def _list_services(self) -> tuple[Manifest, ...] | Unseen:
         try:
             return tuple(self._cluster.list(SERVICE, self._spec.namespace))
         except ClusterError as error:
             return _unseen(error)
 
-    def _from_another_pod(self) -> PingFromPod | Unseen:
+    def _ping_from_test_pod(self) -> PingFromPod | Unseen:
         if self._read_only:
             return NOT_TRIED
         images = {
             container["name"]: container["image"] for container in self._pod["spec"]["containers"]
         }
-        image = images.get(self._place.container)
+        image = images.get(self._deployment.container)
         if image is None:
-            return Unseen(f"the pod has no container {self._place.container}")
-        host, port = self._place.host, self._client_port()
+            return Unseen(f"the pod has no container {self._deployment.container}")
+        host, port = self._deployment.host, self._get_client_port()
         return ping_from_new_pod(self._cluster, self._spec, image, host, port=port)
 
-    def _client_port(self) -> int:
+    def _get_client_port(self) -> int:
         spec = self._spec
         if not metadata.has_proxy(spec):
             return objects.client_port(spec)
-        return objects.served_port(spec, self._live(Ref(SERVICE, spec.name, spec.namespace)))
+        return objects.served_port(
+            spec, self._get_live_object(Ref(SERVICE, spec.name, spec.namespace))
+        )
 
 
 def _unseen(error: ClusterError) -> Unseen:
@@ -478,10 +486,10 @@ def _read_node_down_policy(cluster: Cluster) -> Manifest | NotVisible | Unseen:
     Raises:
         ClusterError: The user may not read it, or the cluster does not answer.
     """
-    if not cluster.serves(longhorn.SETTING):
+    if not cluster.supports_kind(longhorn.SETTING):
         return NotVisible("Longhorn is not installed in the cluster")
     # Reading one object needs fewer permissions than listing across all namespaces.
     if setting := cluster.get(Ref(longhorn.SETTING, longhorn.POLICY, longhorn.NAMESPACE)):
         return setting
-    elsewhere = cluster.list(longhorn.SETTING, fields={"metadata.name": longhorn.POLICY})
-    return elsewhere[0] if elsewhere else Unseen(f"Longhorn has no setting {longhorn.POLICY}")
+    matches = cluster.list(longhorn.SETTING, fields={"metadata.name": longhorn.POLICY})
+    return matches[0] if matches else Unseen(f"Longhorn has no setting {longhorn.POLICY}")

@@ -36,8 +36,8 @@ def connect_as_deployed(
         if not file or environment is None:
             yield cluster, resolved_spec
             return
-    chosen = replace(request, commands=replace(request.commands, environment=environment))
-    with connect(chosen, file.deployment(environment).spec) as connected:
+    env_request = replace(request, commands=replace(request.commands, environment=environment))
+    with connect(env_request, file.get_deployment(environment).spec) as connected:
         yield connected
 
 
@@ -50,14 +50,14 @@ def closest(file: SpecFile, live: Manifest) -> str | None:
     preferred = [name for name in file.environments if name == file.base.spec.gitops.environment]
     differences: dict[str | None, int] = {}
     for name in (*preferred, None, *file.environments):
-        spec = structs.replace(file.deployment(name).spec, namespace=ref.namespace)
+        spec = structs.replace(file.get_deployment(name).spec, namespace=ref.namespace)
         try:
-            (wanted,) = (
+            (desired,) = (
                 manifest for manifest in objects.place(spec).wanted if ref_of(manifest) == ref
             )
         except SpecError:  # an environment that fails to render cannot be the deployed one
             continue
-        differences[name] = len([*manifests.drift(wanted, live)])
+        differences[name] = len([*manifests.drift(desired, live)])
     return min(differences, key=differences.__getitem__, default=None)
 
 

@@ -65,7 +65,7 @@ def read_keys(
     )
     if isinstance(search, Unseen):
         return Keys(search, search, not_searched(search))
-    cache = known.on(link) if known else None
+    cache = known.get_node_cache(link) if known else None
     if search.is_glance and cache and cache.key_sample is not None:
         estimated = [
             replace(queue, events_bytes=round(queue.events * cache.event_bytes.get(queue.queue, 0)))
@@ -103,19 +103,23 @@ def _queues(link: Link, database: FoundQueues) -> Sequence[QueueSnapshot]:
 
 def _sample(link: Link, database: FoundQueues) -> KeySample:
     """Measure the sampled keys of a database; stray ones belong to no queue and never expire."""
-    outside = database.outside()
+    non_queue_keys = database.get_non_queue_keys()
     with keyspace.selected(link, database.db):
-        expiries = ask(link, [("PTTL", key) for key in outside])
+        expiries = ask(link, [("PTTL", key) for key in non_queue_keys])
         sizes = dict(zip(database.sample, queues.measure_keys(link, database.sample), strict=True))
-    stray = [key for key, expiry in zip(outside, expiries, strict=True) if expiry == NEVER]
-    stray_bytes = sum(sizes[key] for key in stray)
+    stray_keys = [
+        key for key, expiry in zip(non_queue_keys, expiries, strict=True) if expiry == NEVER
+    ]
+    stray_bytes = sum(sizes[key] for key in stray_keys)
     scale = database.total / max(1, len(database.sample))
     return KeySample(
         looked_at=len(database.sample),
         total=database.total,
-        stray=len(stray),
+        stray=len(stray_keys),
         stray_bytes=round(scale * stray_bytes),
-        examples=[printable(key.decode(errors="backslashreplace")) for key in stray[:EXAMPLES]],
+        examples=[
+            printable(key.decode(errors="backslashreplace")) for key in stray_keys[:EXAMPLES]
+        ],
         other_bytes=round(scale * (sum(sizes.values()) - stray_bytes)),
     )
 

@@ -84,26 +84,30 @@ def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
             worst, verdict=Verdict.UNKNOWN, seen=evidence, do=SEE_UNREACHED, cause="slots.reached"
         )
     is_ok = worst.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE)
-    shown = [
+    entries = [
         (node, finding)
         for node, finding in ranked
         if finding.verdict is worst.verdict
         or not (is_ok or finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE))
     ]
-    fixes = dict.fromkeys(finding.do for _node, finding in shown[:SHOWN] if finding.do)
+    fixes = dict.fromkeys(finding.do for _node, finding in entries[:SHOWN] if finding.do)
     merged = structs.replace(
         worst,
         do=steps(*fixes),
         cause=worst.cause if len(fixes) == 1 else "",
         loses_jobs=any(finding.loses_jobs for finding in by_node.values()),
     )
-    if is_ok and len(shown) == len(ranked) and len({result.seen for _node, result in shown}) == 1:
+    if (
+        is_ok
+        and len(entries) == len(ranked)
+        and len({result.seen for _node, result in entries}) == 1
+    ):
         return merged
-    lines = [f"{node}: {finding.seen}" for node, finding in shown[:SHOWN]]
-    if more := [node for node, _finding in shown[SHOWN:]]:
-        lines.append(f"and {', '.join(more)}")
+    lines = [f"{node}: {finding.seen}" for node, finding in entries[:SHOWN]]
+    if remaining_nodes := [node for node, _finding in entries[SHOWN:]]:
+        lines.append(f"and {', '.join(remaining_nodes)}")
     # Keep per-queue parts only if every master has some. Otherwise ignoring those queues would hide
     # a master on which the check is unknown.
-    is_of_queues = all(finding.parts for _node, finding in shown)
-    parts = tuple(part for _node, finding in shown for part in finding.parts if is_of_queues)
+    is_per_queue = all(finding.parts for _node, finding in entries)
+    parts = tuple(part for _node, finding in entries for part in finding.parts if is_per_queue)
     return structs.replace(merged, seen="\n".join(lines), parts=parts)

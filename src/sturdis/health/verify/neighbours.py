@@ -32,10 +32,10 @@ def find_neighbours(
         in_folder, hidden = survey.servers_on(Path(config["dir"]))
     except OSError as error:
         return NotVisible(f"{config['dir']}: {error.strerror}")
-    if unseen := [str(pid) for pid in hidden if pid != server]:
+    if inaccessible_pids := [str(pid) for pid in hidden if pid != server]:
         return NotVisible(
             "you do not have permission to see the working directory of process "
-            f"{', '.join(unseen)}"
+            f"{', '.join(inaccessible_pids)}"
         )
     our_files = _files(config)
     local_login = replace(login, path="", tls=None, db=0, password_offered=True)
@@ -48,8 +48,8 @@ def find_neighbours(
 
     neighbours = [inspect(pid) for pid in in_folder if pid != server]
     if file:  # a server in another folder counts only if it reads the same configuration file
-        elsewhere = (pid for pid in survey.all_servers() if pid not in {server, *in_folder})
-        neighbours += [other for other in map(inspect, elsewhere) if other.reads_config]
+        other_pids = (pid for pid in survey.all_servers() if pid not in {server, *in_folder})
+        neighbours += [other for other in map(inspect, other_pids) if other.reads_config]
     return tuple(neighbours)
 
 
@@ -64,8 +64,8 @@ def _neighbour(pid: int, our_files: set[str], file: str, login: Address) -> Neig
     if their_settings is None:
         return Neighbour(pid, process.address, None)
     snapshot = str(Path(their_settings.get("dir", "/"), their_settings.get("dbfilename", "")))
-    written = {snapshot} if their_settings.get("appendonly") == "no" else _files(their_settings)
-    files = tuple(sorted(our_files & written))
+    their_files = {snapshot} if their_settings.get("appendonly") == "no" else _files(their_settings)
+    files = tuple(sorted(our_files & their_files))
     return Neighbour(
         pid,
         process.address,
@@ -81,10 +81,10 @@ def _settings(address: Address) -> Mapping[str, str] | None:
     try:
         with Link(client.admitted(address), life_seconds=REPLY_SECONDS) as connection:
             info = connection.call("INFO", "server")
-            answers = connection.call_all([("CONFIG", "GET", name) for name in names])
+            results = connection.call_all([("CONFIG", "GET", name) for name in names])
     except SturdisError:
         return None
-    pairs = [reply for reply in answers if isinstance(reply, tuple)]
+    pairs = [reply for reply in results if isinstance(reply, tuple)]
     if len(pairs) < len(names):  # refused
         return None
     settings = {text(pair[0]): text(pair[1]) for pair in pairs if pair}

@@ -34,7 +34,7 @@ class VerifyRun(Struct, frozen=True):
     """The start in Unix seconds, by the server's clock."""
 
     @property
-    def mark(self) -> str:
+    def key_prefix(self) -> str:
         """The prefix of all keys of this run. Its hash tag keeps them in one slot."""
         return mark(self.uuid)
 
@@ -52,17 +52,17 @@ def mark(uuid: str) -> str:
 def new_uuid(slots: SlotMap | None) -> str:
     """Return a UUID for a new run. In a cluster, its keys hash to a slot of the connected node."""
     uuid = str(uuid4())
-    while slots is not None and slots.own and not slots.is_here(mark(uuid)):
+    while slots is not None and slots.local_slots and not slots.is_local_key(mark(uuid)):
         uuid = str(uuid4())
     return uuid
 
 
 def register(slots: SlotMap | None) -> str:
     """Return the registry key. In a cluster, a suffix makes it hash to this node."""
-    if slots is None or not slots.own or slots.is_here(REGISTER):
+    if slots is None or not slots.local_slots or slots.is_local_key(REGISTER):
         return REGISTER
     names = (f"{REGISTER}:{number}" for number in count())
-    return next(name for name in names if slots.is_here(name))
+    return next(name for name in names if slots.is_local_key(name))
 
 
 def read_runs(entries: Iterable[tuple[str, str]]) -> tuple[VerifyRun, ...]:

@@ -45,7 +45,7 @@ def _read_again(connection: Link, cache: KnownOnNode) -> Mapping[str, str]:
     """Re-read the previously visible settings in one CONFIG GET; empty if that does not work."""
     if not (cache.settings and cache.takes_many_settings):
         return {}
-    words = texts(connection.call("CONFIG", "GET", *cache.settings))
-    config = dict(zip(words[::2], words[1::2], strict=False))
+    items = texts(connection.call("CONFIG", "GET", *cache.settings))
+    config = dict(zip(items[::2], items[1::2], strict=False))
     cache.takes_many_settings = config.keys() == set(cache.settings)  # from Redis 7 on
     return config if cache.takes_many_settings else {}

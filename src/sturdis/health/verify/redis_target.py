@@ -84,7 +84,7 @@ def write_read_delete(connection: Link, key: str) -> RoundTrip | Refused | Unsee
     )
     for reply in replies:
         if isinstance(reply, ErrorReply):
-            return (Unseen if reply.withheld else Refused)(reply.text)
+            return (Unseen if reply.is_command_unavailable else Refused)(reply.text)
     _set, read, deleted = replies
     return RoundTrip(
         key,
@@ -112,14 +112,16 @@ def try_features(connection: Link, other: Link, mark: str) -> Features | Unseen:
     """
     tests = (*_scripts(mark), *_collections(mark))
     replies = iter(connection.call_all([command for test in tests for command in test.commands]))
-    answers = [(test, [next(replies) for _command in test.commands]) for test in tests]
+    results = [(test, [next(replies) for _command in test.commands]) for test in tests]
     wake_up = _wake_up(connection, other, f"{mark}:marker")
     _remove(connection, [f"{mark}:{part}" for part in _KEY_SUFFIXES])
-    for reply in (*(reply for _test, answer in answers for reply in answer), wake_up):
+    for reply in (*(reply for _test, test_replies in results for reply in test_replies), wake_up):
         if isinstance(reply, ErrorReply) and _is_inconclusive(reply):
             return Unseen(f"not tested: {reply.text}")
     missing = {
-        test.feature: text(answer[-1]) for test, answer in answers if not test.works(answer[-1])
+        test.feature: text(test_replies[-1])
+        for test, test_replies in results
+        if not test.works(test_replies[-1])
     }
     if not isinstance(wake_up, tuple):
         missing[_WAKE_UP] = (
@@ -132,10 +134,10 @@ def try_features(connection: Link, other: Link, mark: str) -> Features | Unseen:
     )
 
 
-def _needs_tags(connection: Link, mark: str) -> bool:
+def _needs_tags(connection: Link, key_prefix: str) -> bool:
     """Return whether scripts are limited to keys that share the declared keys' hash tag."""
     script = "return redis.call('EXISTS', ARGV[1])"
-    reply = connection.call("EVAL", script, 1, mark, UNTAGGED)
+    reply = connection.call("EVAL", script, 1, key_prefix, UNTAGGED)
     return isinstance(reply, ErrorReply) and not _is_inconclusive(reply)
 
 
@@ -153,14 +155,16 @@ _WAKE_UP = "BZPOPMIN with a fractional timeout, woken by a script"
 def _is_inconclusive(reply: ErrorReply) -> bool:
     """Return whether an error is caused by permissions or by the server's state."""
     return (
-        reply.forbidden or reply.text.startswith(REFUSING) or providers.STORAGE_QUOTA in reply.text
+        reply.is_forbidden
+        or reply.text.startswith(REFUSING)
+        or providers.STORAGE_QUOTA in reply.text
     )
 
 
-def _scripts(mark: str) -> tuple[_FeatureTest, ...]:
+def _scripts(key_prefix: str) -> tuple[_FeatureTest, ...]:
     pack = "return cjson.encode(cmsgpack.unpack(cmsgpack.pack({1, 2})))"
     undeclared = "redis.call('SET', ARGV[1], 'x', 'PX', ARGV[2]) return redis.call('GET', ARGV[1])"
-    key, milliseconds = f"{mark}:string", 1000 * KEY_SECONDS
+    key, milliseconds = f"{key_prefix}:string", 1000 * KEY_SECONDS
     return (
         _FeatureTest(
             "EVALSHA, NOSCRIPT",
@@ -175,7 +179,7 @@ def _scripts(mark: str) -> tuple[_FeatureTest, ...]:
         ),
         _FeatureTest(
             UNDECLARED,
-            [("EVAL", undeclared, 1, f"{mark}:marker", key, milliseconds)],
+            [("EVAL", undeclared, 1, f"{key_prefix}:marker", key, milliseconds)],
             lambda reply: reply == b"x",
         ),
         _FeatureTest(
@@ -189,8 +193,8 @@ def _scripts(mark: str) -> tuple[_FeatureTest, ...]:
     )
 
 
-def _collections(mark: str) -> tuple[_FeatureTest, ...]:
-    key, moved, stream = (f"{mark}:{part}" for part in ("list", "moved", "stream"))
+def _collections(key_prefix: str) -> tuple[_FeatureTest, ...]:
+    key, moved, stream = (f"{key_prefix}:{part}" for part in ("list", "moved", "stream"))
     expire = ("EXPIRE", key, KEY_SECONDS)
     return (
         _FeatureTest(
@@ -236,18 +240,18 @@ def registered_run(connection: Link, slots: SlotMap | None = None) -> Iterator[s
     registration, the run continues unregistered, and its checks report the refusal. In a Redis
     Cluster, `slots` is used to keep all keys on the connected node.
     """
-    uuid, register = own_keys.new_uuid(slots), own_keys.register(slots)
+    uuid, registry_key = own_keys.new_uuid(slots), own_keys.register(slots)
     run = _new_run(connection, uuid)
     if run is None:
         yield own_keys.mark(uuid)
         return
-    _sweep(connection, run, register)
-    connection.call("HSET", register, run.uuid, run.entry)
+    _sweep(connection, run, registry_key)
+    connection.call("HSET", registry_key, run.uuid, run.entry)
     try:
-        yield run.mark
+        yield run.key_prefix
     finally:
         with suppress(SturdisError):
-            _remove_left(connection, run, register)
+            _remove_left(connection, run, registry_key)
 
 
 def _new_run(connection: Link, uuid: str) -> VerifyRun | None:
@@ -257,30 +261,30 @@ def _new_run(connection: Link, uuid: str) -> VerifyRun | None:
     return None
 
 
-def _sweep(connection: Link, this_run: VerifyRun, register: str) -> None:
-    reply = connection.call("HSCAN", register, 0, "COUNT", SWEPT)
+def _sweep(connection: Link, this_run: VerifyRun, registry_key: str) -> None:
+    reply = connection.call("HSCAN", registry_key, 0, "COUNT", SWEPT)
     if not isinstance(reply, tuple) or not reply[1]:
         return
-    words = [word.decode(errors="replace") for word in reply[1] if isinstance(word, bytes)]
-    runs = own_keys.read_runs(zip(words[::2], words[1::2], strict=True))
+    items = [word.decode(errors="replace") for word in reply[1] if isinstance(word, bytes)]
+    runs = own_keys.read_runs(zip(items[::2], items[1::2], strict=True))
     connected = _connected(connection, runs)
     for run in own_keys.finished_runs(runs, now=this_run.began, connected=connected):
-        _remove_left(connection, run, register)
+        _remove_left(connection, run, registry_key)
 
 
 def _connected(connection: Link, runs: Sequence[VerifyRun]) -> frozenset[int] | None:
     """Return the client IDs of the runs that are still connected; None if CLIENT LIST fails."""
-    listed = connection.call("CLIENT", "LIST", "ID", *(run.client for run in runs))
-    if not isinstance(listed, bytes):
+    client_list = connection.call("CLIENT", "LIST", "ID", *(run.client for run in runs))
+    if not isinstance(client_list, bytes):
         return None
-    return frozenset(int(number) for number in re.findall(rb"(?m)^id=(\d+) ", listed))
+    return frozenset(int(number) for number in re.findall(rb"(?m)^id=(\d+) ", client_list))
 
 
-def _remove_left(connection: Link, run: VerifyRun, register: str) -> None:
+def _remove_left(connection: Link, run: VerifyRun, registry_key: str) -> None:
     """Delete a run's keys by name, then remove the run from the registry."""
     for command in ("UNLINK", "DEL"):  # an ACL may allow only DEL
         if not isinstance(connection.call(command, *_left_by(run)), ErrorReply):
-            connection.call("HDEL", register, run.uuid)
+            connection.call("HDEL", registry_key, run.uuid)
             return
 
 
@@ -288,7 +292,7 @@ def _left_by(run: VerifyRun) -> tuple[str, ...]:
     # BullMQ is slow to import and only needed for the write tests.
     from sturdis.access.bullmq import bullmq_job
 
-    return (*keys_left_by(run.mark), *bullmq_job.left_by(run.mark))
+    return (*keys_left_by(run.key_prefix), *bullmq_job.left_by(run.key_prefix))
 
 
 _WriteTests = tuple[RoundTrip | Refused | Unseen, Features | Unseen, JobRun | Refused | Unseen]
@@ -325,9 +329,9 @@ class RedisTarget:
         known: KnownQueues | None = None,
     ) -> None:
         self._search_seconds = search_seconds
-        self._known = known
+        self._queue_cache = known
         self._address = address
-        self._watched_by = watched_by
+        self._sentinels = watched_by
         self._commands = commands
         self._metrics_url = metrics_url
         self._guarded = guarded
@@ -345,14 +349,14 @@ class RedisTarget:
         address = redis_client.admitted(self._address)
         with Link(address, life_seconds=LINK_SECONDS) as connection:
             ping, changes = _ping(connection), read_changes(connection)
-            cache = self._known.on(connection) if self._known else None
+            cache = self._queue_cache.get_node_cache(connection) if self._queue_cache else None
             config, info = read_config(connection, cache), dragonfly.whole_info(connection)
             if sentinels.is_sentinel(info):
                 raise redis_client.sentinel(self._address, self._commands)
             # Do this right after INFO, because the process is identified by its uptime.
             host = _machine(connection, info, config, changes, cache)
             # Sample before this run writes any test keys.
-            keys = read_keys(connection, self._search_seconds, self._known)
+            keys = read_keys(connection, self._search_seconds, self._queue_cache)
             fields = {} if isinstance(info, Unseen) else info
             slots = _slots(connection, fields)
             paused = server_state.are_writes_paused(connection)
@@ -376,7 +380,7 @@ class RedisTarget:
                 changes=changes,
                 has_spec=self._has_spec,
                 slots=slots,
-                sentinels=sentinels.observe(self._watched_by, address),
+                sentinels=sentinels.observe(self._sentinels, address),
                 writes_paused=paused,
                 is_watched=server_state.is_watched(connection) if _replicates(fields) else None,
                 needs_tags=servers.is_dragonfly(fields) and dragonfly.needs_tags(connection),
@@ -388,8 +392,8 @@ class RedisTarget:
         if not self._guarded:
             return NotVisible("Sturdis does not run this server, so it could not start it again")
         how = "stop the server with SHUTDOWN. Sturdis then starts it again"
-        agreed = self._commands.sturdis("verify", "--restart", "--yes")
-        return RestartPlan(str(self._address), how, self._start_seconds, agreed)
+        confirm_command = self._commands.sturdis("verify", "--restart", "--yes")
+        return RestartPlan(str(self._address), how, self._start_seconds, confirm_command)
 
     def restart(self) -> Restarted | Refused | Unseen:
         """Restart the server, and return whether a marker survived.
@@ -398,8 +402,8 @@ class RedisTarget:
             TargetError: The server does not answer before the restart.
             AccessError: The server refuses the credentials.
         """
-        end = functools.partial(shut_down, self._address)
-        return restart_server(self._address, end, self._start_seconds)
+        stop_server = functools.partial(shut_down, self._address)
+        return restart_server(self._address, stop_server, self._start_seconds)
 
     def _test_writes(
         self,
@@ -415,11 +419,11 @@ class RedisTarget:
             return PAUSED, PAUSED, PAUSED
         address = connection.address
         slot_map = None if isinstance(slots, Unseen) else slots
-        with registered_run(connection, slot_map) as mark:
+        with registered_run(connection, slot_map) as key_prefix:
             return (
-                write_read_delete(connection, f"{mark}:roundtrip"),
-                _features(address, connection, mark),
-                _job(address, ping, mark),
+                write_read_delete(connection, f"{key_prefix}:roundtrip"),
+                _features(address, connection, key_prefix),
+                _job(address, ping, key_prefix),
             )
 
     def _scrape(self) -> Scrape | NoScrape | NotVisible:
@@ -430,20 +434,20 @@ class RedisTarget:
         return http.fetch(self._metrics_url)
 
 
-def _features(address: Address, connection: Link, mark: str) -> Features | Unseen:
+def _features(address: Address, connection: Link, key_prefix: str) -> Features | Unseen:
     try:
         with Link(address, life_seconds=LINK_SECONDS) as other:
-            return try_features(connection, other, f"{mark}:features")
+            return try_features(connection, other, f"{key_prefix}:features")
     except TargetError as error:
         return Unseen(error.why)
 
 
-def _job(address: Address, ping: Pinged | Unseen, mark: str) -> JobRun | Refused | Unseen:
+def _job(address: Address, ping: Pinged | Unseen, key_prefix: str) -> JobRun | Refused | Unseen:
     if isinstance(ping, Pinged) and ping.text != "PONG":
         return Unseen(f"not tested, because the server answered PING with {ping.text}")
     from sturdis.access.bullmq import bullmq_job
 
-    return bullmq_job.run(address, mark)
+    return bullmq_job.run(address, key_prefix)
 
 
 def password_required(address: Address) -> bool | Unseen:
@@ -522,4 +526,4 @@ def _machine(
 
 
 def _withheld(reply: Reply) -> bool:
-    return isinstance(reply, ErrorReply) and reply.withheld
+    return isinstance(reply, ErrorReply) and reply.is_command_unavailable

@@ -19,11 +19,11 @@ class ServerReport(Report, frozen=True):
     nodes: Sequence[Report] = ()
     """For a Redis Cluster, the report on each master that was reached."""
 
-    def accepting(self, rules: Rules) -> "ServerReport":
+    def apply_ignore_rules(self, rules: Rules) -> "ServerReport":
         """Return a copy in which the findings that match an ignore rule are marked as accepted."""
 
-        def marked(report: Report) -> tuple[Finding, ...]:
+        def mark_ignored(report: Report) -> tuple[Finding, ...]:
             return tuple(accept(finding, rules) for finding in report.findings)
 
-        nodes = tuple(replace(node, findings=marked(node)) for node in self.nodes)
-        return replace(self, findings=marked(self), nodes=nodes)
+        nodes = tuple(replace(node, findings=mark_ignored(node)) for node in self.nodes)
+        return replace(self, findings=mark_ignored(self), nodes=nodes)

@@ -69,8 +69,8 @@ def shut_down(address: Address) -> Refused | Unseen | None:
     """Send SHUTDOWN, so that the supervisor restarts the server. Return None, or why it failed."""
     with suppress(TargetError), Link(client.admitted(address)) as connection:
         reply = connection.call("SHUTDOWN")  # no reply means success
-        withheld = isinstance(reply, ErrorReply) and reply.withheld
-        return (Unseen if withheld else Refused)(f"SHUTDOWN is refused: {text(reply)}")
+        is_denied = isinstance(reply, ErrorReply) and reply.is_command_unavailable
+        return (Unseen if is_denied else Refused)(f"SHUTDOWN is refused: {text(reply)}")
     return None
 
 
@@ -100,15 +100,15 @@ def restart_server(
         reply = connection.call("SET", marker, written, "EX", round(seconds) + SPARE_SECONDS)
     if isinstance(reply, ErrorReply):
         return _not_restarted(reply)
-    ended = time.monotonic()
-    if refused := end():
+    stopped_at = time.monotonic()
+    if failure := end():
         _take_marker(address, marker)
-        return refused
+        return failure
     while not _is_replaced(address, old_id):
-        if time.monotonic() - ended > seconds:
+        if time.monotonic() - stopped_at > seconds:
             return Refused(f"the server did not come back within {seconds:.0f}s")
         clock.sleep(RETRY_SECONDS)
-    downtime = (time.monotonic() - ended) * 1000
+    downtime = (time.monotonic() - stopped_at) * 1000
     return Restarted(marker, written, _take_marker(address, marker), downtime)
 
 
@@ -117,12 +117,12 @@ def _rewrite(address: Address) -> str:
 
     The existing AOF may be damaged without anyone knowing, and the server would not start from it.
     """
-    with Link(address) as link:
+    with Link(address) as conn:
 
         def read_info() -> dict[str, str]:
-            return replies.parse(text(link.call("INFO", "persistence")))
+            return replies.parse(text(conn.call("INFO", "persistence")))
 
-        return rewrite.anew(link, read_info) or rewrite.failure(read_info())
+        return rewrite.anew(conn, read_info) or rewrite.failure(read_info())
 
 
 def _run_id(connection: Link) -> str | Refused | Unseen:
@@ -137,7 +137,7 @@ def _run_id(connection: Link) -> str | Refused | Unseen:
 
 
 def _not_restarted(reply: ErrorReply) -> Refused | Unseen:
-    return (Unseen if reply.withheld else Refused)(f"not restarted: {reply.text}")
+    return (Unseen if reply.is_command_unavailable else Refused)(f"not restarted: {reply.text}")
 
 
 def _is_replaced(address: Address, old_id: str) -> bool:

@@ -83,66 +83,72 @@ def verify(
         ClusterError: There is no such cluster or pod, or the user may not read it.
     """
     url = None if metrics_url is None else addresses.parse_metrics_url(metrics_url)
-    changes, rules = write or agree is not None, ignoring.parse(ignore)
+    makes_changes, rules = write or agree is not None, ignoring.parse(ignore)
     if isinstance(target, ClusterRequest):
         with _open_pod(target, spec, url, read_only=read_only) as (expected, pod):
             origin = "the current context" if target.context is None else "--context"
-            if changes:
+            if makes_changes:
                 announce(f"{pod} (from {origin})")
             report = _check(expected, pod, agree, read_only=read_only)
-            return replace(report.accepting(rules.plus(expected.ignore)), origin=origin)
-    located = locate(target, reads_only=not changes, redis_url=True)
-    rules = rules.plus((spec or (located.running.spec if located.running else Spec())).ignore)
+            return replace(
+                report.apply_ignore_rules(rules.with_rules(expected.ignore)), origin=origin
+            )
+    resolved_target = locate(target, reads_only=not makes_changes, redis_url=True)
+    rules = rules.with_rules(
+        (spec or (resolved_target.running.spec if resolved_target.running else Spec())).ignore
+    )
     spec = None if spec and specs.only_ignores(spec) else spec
     check = partial(_check_server, spec, url, agree, read_only=read_only, write=write)
     try:
-        report = _enter_and_check(located, check, announce if changes else None)
+        report = _enter_and_check(resolved_target, check, announce if makes_changes else None)
     except NearlyFullError as error:
-        report = nearly_full.check_info(located, error, restart_requested=agree is not None)
-    return replace(report.accepting(rules), origin=located.origin)
+        report = nearly_full.check_info(resolved_target, error, restart_requested=agree is not None)
+    return replace(report.apply_ignore_rules(rules), origin=resolved_target.origin)
 
 
 def _enter_and_check(
-    located: ResolvedTarget,
+    resolved_target: ResolvedTarget,
     check: Callable[[Reached], ServerReport],
     announce: Callable[[str], None] | None,
 ) -> ServerReport:
     """Connect and check the server. An exhausted quota is reported as a finding."""
     try:
-        server = enter(located)
+        server = enter(resolved_target)
         if announce:
-            announce(server.described)
+            announce(server.description)
         return check(server)
     except TargetError as error:
         if error.code != "target.quota":
             raise
         coverage = not_searched(Unseen("the provider's command quota is used up"))
-        return ServerReport(str(located.address), (used_up(error.why),), coverage)
+        return ServerReport(str(resolved_target.address), (used_up(error.why),), coverage)
 
 
 def _check_server(
     spec: Spec | None,
     metrics_url: str | None,
-    agree: Callable[[RestartPlan], None] | None,
+    confirm: Callable[[RestartPlan], None] | None,
     server: Reached,
     *,
     read_only: bool,
     write: bool,
 ) -> ServerReport:
-    up = server.running
-    expected = spec or (up.spec if up else Spec())
+    local_server = server.running
+    expected = spec or (local_server.spec if local_server else Spec())
     open_node = partial(
         RedisTarget,
-        metrics_url=metrics_url or (up.at.metrics_url if up else None),
-        guarded=up is not None,
-        read_only=read_only or not (write or up),
-        has_spec=spec is not None or up is not None,
+        metrics_url=metrics_url or (local_server.at.metrics_url if local_server else None),
+        guarded=local_server is not None,
+        read_only=read_only or not (write or local_server),
+        has_spec=spec is not None or local_server is not None,
         start_seconds=liveness.start_budget(specs.maxmemory(expected)),
         watched_by=server.sentinels,
     )
     if server.kind == "cluster":
-        return _check_masters(expected, server, open_node, restarts=agree is not None)
-    return _check(expected, open_node(server.address, server.commands), agree, read_only=read_only)
+        return _check_masters(expected, server, open_node, restarts=confirm is not None)
+    return _check(
+        expected, open_node(server.address, server.commands), confirm, read_only=read_only
+    )
 
 
 @contextmanager
@@ -163,13 +169,13 @@ def _open_pod(
 
 
 def _check(
-    spec: Spec, server: Target, agree: Callable[[RestartPlan], None] | None, *, read_only: bool
+    spec: Spec, server: Target, confirm: Callable[[RestartPlan], None] | None, *, read_only: bool
 ) -> ServerReport:
-    if agree is None:
+    if confirm is None:
         return checks.check_and_log(spec, server.observe())
     plan = NOT_TRIED if read_only else server.plan_restart()
     if isinstance(plan, RestartPlan):
-        agree(plan)
+        confirm(plan)
     return _check_restarted(spec, server, plan)
 
 

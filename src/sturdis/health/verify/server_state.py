@@ -33,8 +33,8 @@ def are_writes_paused(connection: Link) -> bool:
 
 
 def _is_blocked(connection: Link, client: int) -> bool:
-    listed = connection.call("CLIENT", "LIST", "ID", client)
-    return "b" in replies.parts(replies.text(listed), between=" ").get("flags", "")
+    client_list = connection.call("CLIENT", "LIST", "ID", client)
+    return "b" in replies.parts(replies.text(client_list), between=" ").get("flags", "")
 
 
 def is_watched(connection: Link) -> bool | None:

@@ -14,7 +14,7 @@ def merged(remedies: Iterable[str]) -> str:
 def without_repeats(remedies: Sequence[str]) -> Iterator[str]:
     """Yield each piece of advice, omitting steps that appear again later."""
     all_steps = [advice_steps(remedy) for remedy in remedies]
-    for number, own in enumerate(all_steps, start=1):
-        later = {step for others in all_steps[number:] for step in others}
-        if rest := [step for step in own if step not in later]:
-            yield "\n".join(rest)
+    for number, current_steps in enumerate(all_steps, start=1):
+        later_steps = {step for others in all_steps[number:] for step in others}
+        if unique_steps := [step for step in current_steps if step not in later_steps]:
+            yield "\n".join(unique_steps)

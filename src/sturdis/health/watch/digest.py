@@ -56,12 +56,16 @@ class Digest(Struct):
                 dated_fact = f"at {datetime.fromtimestamp(round_.at, UTC):%H:%M} UTC: {fact}"
                 entry = replace(finding, severity=Severity.MINOR, seen=dated_fact)
                 self.unusual[key_of(finding)] = entry
-        for place, activity in round_.activity.items():
-            counts = figures[place] if place in figures and not activity.is_complete else None
+        for queue_name, activity in round_.activity.items():
+            counts = (
+                figures[queue_name] if queue_name in figures and not activity.is_complete else None
+            )
             failed = max(activity.recent.failed, counts.failed if counts else 0)
             completed = max(activity.recent.completed, counts.completed if counts else 0)
             if failed or completed:
-                outcomes = self.outcomes.setdefault(place, Outcomes(round_.queues[place].queue))
+                outcomes = self.outcomes.setdefault(
+                    queue_name, Outcomes(round_.queues[queue_name].queue)
+                )
                 outcomes.finished += failed + completed
                 outcomes.failed += failed
                 outcomes.retried += activity.recent.retried
@@ -71,7 +75,10 @@ class Digest(Struct):
 
     def is_due(self, now: float) -> bool:
         """Return whether the daily send time has passed since collection started."""
-        first, last = (datetime.fromtimestamp(at - DUE_SECONDS).date() for at in (self.since, now))  # noqa: DTZ006
+        first, last = (
+            datetime.fromtimestamp(timestamp - DUE_SECONDS).date()
+            for timestamp in (self.since, now)
+        )  # noqa: DTZ006
         return last > first
 
     def findings(self, commands: Commands) -> list[Diagnosis]:
@@ -80,8 +87,8 @@ class Digest(Struct):
         for outcomes in sorted(self.outcomes.values(), key=lambda outcomes: -outcomes.failed):
             if not outcomes.failed:
                 break
-            worst = sorted(outcomes.names.items(), key=lambda item: -item[1])
-            names = [f"{jobs:,} named {printable(name)}" for name, jobs in worst]
+            by_failure_count = sorted(outcomes.names.items(), key=lambda item: -item[1])
+            names = [f"{jobs:,} named {printable(name)}" for name, jobs in by_failure_count]
             counts = f"{outcomes.failed:,} of {outcomes.finished:,} finished jobs"
             if names:
                 counts += f" ({listed(names, MAX_NAMES_SHOWN)})"
@@ -96,5 +103,5 @@ class Digest(Struct):
                 f"list the errors:\n  {queue_task(commands, 'show', outcomes.queue)}",
                 since=self.since,
             )
-            entries.append(entry.about(outcomes.queue))
+            entries.append(entry.with_queue(outcomes.queue))
         return [*entries, *self.unusual.values()]

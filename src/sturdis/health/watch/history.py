@@ -76,7 +76,7 @@ class Figures(NamedTuple):
         return 60 * self.completed / self.seconds if self.seconds else None
 
     @property
-    def failures(self) -> float | None:
+    def failures_per_minute(self) -> float | None:
         """Failed jobs per minute; None if unknown."""
         return 60 * self.failed / self.seconds if self.seconds else None
 
@@ -96,7 +96,7 @@ def figures_of(round_: Round, before: Baseline) -> dict[str, Figures]:
             queue.after.held or queue.after.waiting,
             _oldest(queue, round_.activity.get(name), round_.at),
             *_finished(queue, round_.activity.get(name), before.queues.get(name), round_.at),
-            len(round_.workers_of(queue)) if round_.sees_workers(queue) else None,
+            len(round_.get_workers(queue)) if round_.can_list_all_workers(queue) else None,
         )
         for name, queue in round_.queues.items()
     }
@@ -104,40 +104,40 @@ def figures_of(round_: Round, before: Baseline) -> dict[str, Figures]:
 
 def _oldest(queue: QueueSamples, activity: QueueActivity | None, now: float) -> int:
     if queue.history and (jobs := (*queue.history.waiting, *queue.history.prioritized)):
-        return round(max(job.waited for job in jobs))
+        return round(max(job.wait_seconds for job in jobs))
     if activity and activity.started:
         return round(activity.wait)
     return max(0, round(now - queue.after.added_ms / 1000)) if queue.after.added_ms else 0
 
 
 def _finished(
-    queue: QueueSamples, activity: QueueActivity | None, mark: QueueMark | None, now: float
+    queue: QueueSamples, activity: QueueActivity | None, previous: QueueMark | None, now: float
 ) -> tuple[int, int, float]:
     """Return the completed count, failed count and elapsed time since the previous check."""
-    if mark is None or activity is None or now <= mark.ended:
+    if previous is None or activity is None or now <= previous.ended:
         return 0, 0, 0.0
-    seconds = max(0.1, round(now - mark.ended, 1))
+    seconds = max(0.1, round(now - previous.ended, 1))
     if activity.is_complete:
         return activity.recent.completed, activity.recent.failed, seconds
     # Events were missed, so estimate from the ID counter: jobs that were added and are no longer
     # unfinished must have ended.
-    added = queue.after.counter - mark.counter
+    added = queue.after.counter - previous.counter
     if not 0 <= added < SPARE_IDS:  # the counter was reset, or raised by a restore or a move
         return 0, 0, 0.0
-    failed = max(activity.recent.failed, queue.after.counts.get("failed", 0) - mark.failed)
-    decrease = mark.unfinished - unfinished(queue.after.counts)
+    failed = max(activity.recent.failed, queue.after.counts.get("failed", 0) - previous.failed)
+    decrease = previous.unfinished - unfinished(queue.after.counts)
     return max(activity.recent.completed, added + decrease - failed), failed, seconds
 
 
 def memory_of(round_: Round) -> Memory | None:
     """Return the fullest master's memory usage, or None if it could not be read."""
     readings = (
-        Memory(master.number("used_memory"), master.number("maxmemory"))
+        Memory(master.get_info_number("used_memory"), master.get_info_number("maxmemory"))
         for master in round_.masters
     )
-    known = (memory for memory in readings if memory.used)
+    valid_readings = (memory for memory in readings if memory.used)
     return max(
-        known,
+        valid_readings,
         key=lambda memory: (memory.limit and memory.used / memory.limit, memory.used),
         default=None,
     )
@@ -156,7 +156,7 @@ class History:
     """
 
     def __init__(self, path: Path, every: float) -> None:
-        self._path, self._every = path, every
+        self._path, self._interval = path, every
         try:
             self._create()
         except OutputError as error:
@@ -166,13 +166,13 @@ class History:
             self._create()
 
     def _create(self) -> None:
-        with self._opened() as database:
+        with self._connect() as database:
             (version,) = database.execute("PRAGMA user_version").fetchone()
             formats.require_known(str(self._path), version)
             database.executescript(SCHEMA)
 
     @contextmanager
-    def _opened(self) -> Iterator[sqlite3.Connection]:
+    def _connect(self) -> Iterator[sqlite3.Connection]:
         try:
             with closing(sqlite3.connect(self._path, timeout=30)) as database, database:
                 yield database
@@ -193,11 +193,11 @@ class History:
         notices: Sequence[Notice] = (),
     ) -> None:
         """Record the results of a check and delete expired data."""
-        kept = sorted(queues.items(), key=lambda item: -item[1].waiting)[:MOST_QUEUES]
-        with self._opened() as database:
+        busiest_queues = sorted(queues.items(), key=lambda item: -item[1].waiting)[:MOST_QUEUES]
+        with self._connect() as database:
             for span, step in STEPS.items():
                 start = int(at // step * step)
-                points = ((span, start, name, *figures) for name, figures in kept)
+                points = ((span, start, name, *metrics) for name, metrics in busiest_queues)
                 database.executemany(ADD_QUEUE, points)
                 if memory:
                     database.execute(ADD_MEMORY, (span, start, *memory))
@@ -218,53 +218,55 @@ class History:
         query = (
             f"SELECT * FROM queues WHERE span = ? AND name = ? AND at IN ({'?,' * len(starts)} 0)"  # noqa: S608
         )
-        with self._opened() as database:
+        with self._connect() as database:
             rows = database.execute(f"{query} ORDER BY at", (span, name, *starts)).fetchall()
-        return self._with_gaps([(row[1], Figures(*row[3:])) for row in rows], step)
+        return self._insert_gaps([(row[1], Figures(*row[3:])) for row in rows], step)
 
-    def memory(self, span: int, now: float) -> list[tuple[int, Memory | None]]:
+    def get_memory_series(self, span: int, now: float) -> list[tuple[int, Memory | None]]:
         """Return memory data points for a time span, oldest first. None marks a gap."""
         query = "SELECT at, used, maximum FROM memory WHERE span = ? AND at > ? ORDER BY at"
-        with self._opened() as database:
+        with self._connect() as database:
             rows = database.execute(query, (span, now - span)).fetchall()
-        return self._with_gaps([(at, Memory(*values)) for at, *values in rows], STEPS[span])
+        return self._insert_gaps(
+            [(timestamp, Memory(*values)) for timestamp, *values in rows], STEPS[span]
+        )
 
-    def finished(self, since: float) -> dict[str, tuple[int, int]]:
+    def count_finished(self, since: float) -> dict[str, tuple[int, int]]:
         """Return each queue's completed and failed counts since a time within the last hour."""
         query = (
             "SELECT name, sum(completed), sum(failed) FROM queues WHERE span = ? AND at > ? "
             "GROUP BY name HAVING sum(seconds) > 0"
         )
-        with self._opened() as database:
+        with self._connect() as database:
             return {row[0]: row[1:] for row in database.execute(query, (HOUR, since))}
 
-    def last_queues(self) -> set[str]:
+    def get_recent_queue_names(self) -> set[str]:
         """Return the queue names of the most recent hour that has data."""
         query = (
             "SELECT name FROM queues WHERE span = :span "
             "AND at = (SELECT max(at) FROM queues WHERE span = :span)"
         )
-        with self._opened() as database:
+        with self._connect() as database:
             return {row[0] for row in database.execute(query, {"span": WEEK})}
 
     def notices(self, since: float = 0) -> list[Notice]:
         """Return the notices after a time, oldest first, including events that were not sent."""
-        return list(self.each_notice(since))
+        return list(self.iter_notices(since))
 
-    def each_notice(self, since: float) -> Iterator[Notice]:
+    def iter_notices(self, since: float) -> Iterator[Notice]:
         """Yield the notices after a time, one by one. Writes block until the iteration ends."""
         query = "SELECT notice FROM notices WHERE at > ? ORDER BY rowid"
-        with self._opened() as database:
+        with self._connect() as database:
             yield from (formats.decode(row[0], Notice) for row in database.execute(query, (since,)))
 
-    def _with_gaps(
+    def _insert_gaps(
         self, points: Sequence[tuple[int, _Point]], step: int
     ) -> list[tuple[int, _Point | None]]:
         series: list[tuple[int, _Point | None]] = []
-        for at, point in points:
+        for timestamp, point in points:
             # Checks drift relative to the buckets, so one empty bucket does not imply a missed
             # check.
-            if series and at - series[-1][0] > step + 1.5 * self._every:
+            if series and timestamp - series[-1][0] > step + 1.5 * self._interval:
                 series.append((series[-1][0] + step, None))
-            series.append((at, point))
+            series.append((timestamp, point))
         return series

@@ -88,7 +88,7 @@ class Notice(Struct, frozen=True):
     lost_jobs: int = 0
     """The number of jobs lost in the event."""
     outcome: str = ""
-    """How a finding has ended, in a few words; see `ending`."""
+    """How a finding has ended, in a few words; see `effective_outcome`."""
     retry: str = ""
     """Advice for jobs that still need attention after the finding is resolved, if any."""
     is_escalation: bool = False
@@ -104,7 +104,7 @@ class Notice(Struct, frozen=True):
     def resolution_headline(self) -> str:
         """The headline of a resolution, without its queue."""
         recovery = self.recovery or f"{self.finding.id} is no longer reported"
-        return f"{_LABELS.get(self.ending, 'Alert closed')}: {recovery}"
+        return f"{_LABELS.get(self.effective_outcome, 'Alert closed')}: {recovery}"
 
     @property
     def key(self) -> str:
@@ -112,7 +112,7 @@ class Notice(Struct, frozen=True):
         return self.incident or key_of(self.finding)
 
     @property
-    def ending(self) -> str:
+    def effective_outcome(self) -> str:
         """The outcome of a resolution, such as "Resolved"; empty for other kinds.
 
         For a notice that was stored without `outcome`, it is derived from the note.
@@ -124,9 +124,9 @@ class Notice(Struct, frozen=True):
     @property
     def needs_attention(self) -> bool:
         """Whether this is a resolution that still needs action, such as retrying jobs."""
-        return self.kind == "resolved" and self.ending != RESOLVED
+        return self.kind == "resolved" and self.effective_outcome != RESOLVED
 
-    def values(self) -> dict[str, object]:
+    def to_dict(self) -> dict[str, object]:
         """Return the notice as a JSON object."""
         finding = self.finding
         return {
@@ -145,7 +145,7 @@ class Notice(Struct, frozen=True):
             "do": finding.do,
             "note": self.note or None,
             "key": fingerprint(self.key),
-            "outcome": self.ending or None,
+            "outcome": self.effective_outcome or None,
             "retry": _commands_first(self.retry) or None,
             "recovery": self.recovery or None,
         }
@@ -166,12 +166,12 @@ def is_problem(finding: Diagnosis) -> bool:
     Doctor classifies a stopped backup as a risk, since no job is affected yet. Here it counts as a
     problem, because something that used to work has broken.
     """
-    return finding.is_wrong_now or finding.id not in SETTINGS
+    return finding.is_active_problem or finding.id not in SETTINGS
 
 
 def is_alarm(finding: Diagnosis) -> bool:
     """Return whether a finding needs an alert. Harmless findings go into the digest."""
-    is_minor = finding.severity is Severity.MINOR and not finding.is_wrong_now
+    is_minor = finding.severity is Severity.MINOR and not finding.is_active_problem
     return not is_minor or finding.id in SETTINGS | RISKS
 
 
@@ -199,7 +199,7 @@ def short_place(finding: Diagnosis) -> str:
     """Return a finding's short queue name or node, or an empty string if it has neither."""
     if finding.prefix is None:
         return finding.place or finding.node
-    return Queue(finding.prefix, finding.queue, finding.db).short
+    return Queue(finding.prefix, finding.queue, finding.db).short_name
 
 
 def fingerprint(text: str) -> str:

@@ -60,19 +60,21 @@ class Round(Struct, frozen=True, dict=True):
     @cached_property
     def queues(self) -> Mapping[str, QueueSamples]:
         """The queues that were read, keyed like `Diagnosis.place`."""
-        return {queue.name: queue for master in self.masters for queue in master.seen_queues}
+        return {queue.name: queue for master in self.masters for queue in master.visible_queues}
 
-    def workers_of(self, queue: QueueSamples) -> Sequence[Client]:
+    def get_workers(self, queue: QueueSamples) -> Sequence[Client]:
         """Return the connections of a queue's workers, on the master that has the most."""
-        return max((master.workers_of(queue.queue) for master in self.masters), key=len, default=())
+        return max(
+            (master.get_workers(queue.queue) for master in self.masters), key=len, default=()
+        )
 
-    def sees_workers(self, queue: QueueSamples) -> bool:
-        """Return whether `workers_of` has all workers of a queue."""
+    def can_list_all_workers(self, queue: QueueSamples) -> bool:
+        """Return whether `get_workers` has all workers of a queue."""
         for master in self.masters:
             if isinstance(master.clients, Unseen) or master.after.get("role") == "slave":
                 return False
         has_nameless = any(master.nameless_workers for master in self.masters)
-        return bool(self.workers_of(queue)) or not has_nameless
+        return bool(self.get_workers(queue)) or not has_nameless
 
     @cached_property
     def has_all_queues(self) -> bool:
@@ -83,10 +85,12 @@ class Round(Struct, frozen=True, dict=True):
 
     @cached_property
     def _blind_spots(self) -> frozenset[str]:
-        unseen = (*self.diagnoses.unseen, *self.diagnoses.accepted_unseen)
-        unseen = tuple(fact for fact in unseen if not (fact.ids and ESTIMATES.issuperset(fact.ids)))
+        unavailable = (*self.diagnoses.unseen, *self.diagnoses.accepted_unseen)
+        unavailable = tuple(
+            fact for fact in unavailable if not (fact.ids and ESTIMATES.issuperset(fact.ids))
+        )
         # Numbers are masked, so that the same reason compares equal across rounds.
-        spots = {re.sub(r"\d[\d,.]*", "N", fact.reason) for fact in unseen}
+        spots = {re.sub(r"\d[\d,.]*", "N", fact.reason) for fact in unavailable}
         if any(master.after.get("role") == "slave" for master in self.masters):
             spots.add("a replica has no workers")
         return frozenset(spots)
@@ -103,21 +107,23 @@ class Round(Struct, frozen=True, dict=True):
             isinstance(master.check, KeyCheck) and not master.check.gaps for master in self.masters
         )
 
-    def blind_spots(self, finding: Diagnosis) -> frozenset[str]:
+    def get_blind_spots(self, finding: Diagnosis) -> frozenset[str]:
         """Return the reasons why this round could have missed a finding."""
         spots = set(self._blind_spots)
         if not finding.id.startswith("archive"):
             spots = {spot for spot in spots if not spot.startswith("the archive")}
         if not self.masters:
             spots.add("no server was sampled")
-        return frozenset(spots | self._spots_of_queue(finding) if finding.queue else spots)
+        return frozenset(spots | self._get_queue_blind_spots(finding) if finding.queue else spots)
 
-    def harmless_spots(self, finding: Diagnosis) -> frozenset[str]:
+    def get_ignorable_blind_spots(self, finding: Diagnosis) -> frozenset[str]:
         """Return the blind spots that did not prevent this check from detecting `finding`."""
         # Key sampling is the exception: the next sample has other keys, and may miss it.
-        return self.blind_spots(finding) - ({SOME_KEYS} if finding.id in NEED_ALL_KEYS else set())
+        return self.get_blind_spots(finding) - (
+            {SOME_KEYS} if finding.id in NEED_ALL_KEYS else set()
+        )
 
-    def _spots_of_queue(self, finding: Diagnosis) -> set[str]:
+    def _get_queue_blind_spots(self, finding: Diagnosis) -> set[str]:
         spots = set()
         # While writes are refused, doctor reports only that, and not its symptoms in queues.
         if self.is_stopped:
@@ -129,14 +135,16 @@ class Round(Struct, frozen=True, dict=True):
                 spots.add("the queue is paused")
             if queue.history is None and any(queue.after.counts.values()):
                 spots.add("its jobs were not read")
-            most = max(queue.after.counts.get(name, 0) for name in ("waiting", "paused", "active"))
-            if finding.id in NEED_WHOLE_LISTS and most >= LONG_LIST and not self.has_all_keys:
+            max_length = max(
+                queue.after.counts.get(name, 0) for name in ("waiting", "paused", "active")
+            )
+            if finding.id in NEED_WHOLE_LISTS and max_length >= LONG_LIST and not self.has_all_keys:
                 spots.add(SOME_JOBS)
         elif not self.has_all_queues:
             spots.add("the queue was not read")
         return spots
 
-    def rules_out(self, finding: Diagnosis, known_spots: frozenset[str]) -> bool:
+    def can_rule_out(self, finding: Diagnosis, known_spots: frozenset[str]) -> bool:
         """Return whether a finding's absence from this round means that it has ended.
 
         Args:
@@ -147,4 +155,4 @@ class Round(Struct, frozen=True, dict=True):
             return True
         if not finding.node and any(result.check == finding.id for result in self.diagnoses.passed):
             return True
-        return self.blind_spots(finding) <= known_spots
+        return self.get_blind_spots(finding) <= known_spots

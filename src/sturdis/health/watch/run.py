@@ -95,11 +95,11 @@ class Settings:
     spec_error: str = ""
     """The error, if any, in the config file that `expect` and `ignore` came from."""
 
-    def heartbeat_hook(self) -> Webhook | None:
+    def create_heartbeat_webhook(self) -> Webhook | None:
         """Return the heartbeat webhook, if configured. Raise `UsageError` for an invalid URL."""
         return Webhook(self.heartbeat, "the heartbeat URL") if self.heartbeat else None
 
-    def destinations(self) -> list[Destination]:
+    def create_destinations(self) -> list[Destination]:
         """Create a destination for each distinct notification URL.
 
         Raises:
@@ -174,22 +174,27 @@ class Watcher(AbstractContextManager["Watcher"]):
         warn: Callable[[str], None] = lambda _text: None,
     ) -> None:
         self._spec, self._settings, self._warn = spec, settings, warn
-        destinations, heartbeat = settings.destinations(), settings.heartbeat_hook()
+        destinations, heartbeat = (
+            settings.create_destinations(),
+            settings.create_heartbeat_webhook(),
+        )
         self._target = pinned(target, spec)
-        self._every = settings.every or (EVERY_IF_BILLED if self._target.is_billed else EVERY)
-        self._rules = ignore.parse((*settings.ignore, *self._target.spec.ignore))
-        self._expected = expectations.parse((*self._target.spec.expect, *settings.expect))
-        self._mistakes = ids.diagnose_mistakes(settings.spec_error, *self._expected.unknown_keys())
+        self._interval = settings.every or (EVERY_IF_BILLED if self._target.is_billed else EVERY)
+        self._ignore_rules = ignore.parse((*settings.ignore, *self._target.spec.ignore))
+        self._queue_rules = expectations.parse((*self._target.spec.expect, *settings.expect))
+        self._config_findings = ids.diagnose_mistakes(
+            settings.spec_error, *self._queue_rules.check_unknown_keys()
+        )
         name = settings.name or self._target.name
         with ExitStack() as stack:
             self.folder = stack.enter_context(StateFolder(settings.state or default_folder(name)))
             if (state := self.folder.load(name)) is None:
                 warn(f"the state in {self.folder.path} was damaged; open alerts are sent again")
             self._state = state or State(name)
-            self.history = History(self.folder.path / "history.db", self._every)
+            self.history = History(self.folder.path / "history.db", self._interval)
             is_direct = not isinstance(target, ClusterRequest)
             observer = Observer(
-                self.folder.path, self._every, self._expected, warn, stays_connected=is_direct
+                self.folder.path, self._interval, self._queue_rules, warn, stays_connected=is_direct
             )
             self._observer = stack.enter_context(observer)
             self.folder.save(self._state)
@@ -199,16 +204,16 @@ class Watcher(AbstractContextManager["Watcher"]):
         self._dispatcher = Dispatcher(
             destinations, heartbeat, deployment, folder=self.folder, state=self._state, warn=warn
         )
-        self._critical: list[Diagnosis] = []
+        self._critical_findings: list[Diagnosis] = []
         """Doctor's critical findings, before the rules have decided which raise an alert."""
-        self.view = View(name, self._every, deployment=deployment)
+        self.view = View(name, self._interval, deployment=deployment)
 
     @property
-    def _archive(self) -> Advice | None:
+    def _backup_advice(self) -> Advice | None:
         store = self._settings.archive or self._target.archive
         if store and "://" not in store:  # suggested commands must work from any folder
             store = str(Path(store).expanduser().absolute())
-        return self._target.advice(store) if store else None
+        return self._target.build_advice(store) if store else None
 
     def __exit__(self, *_error: object) -> None:
         self._close()
@@ -219,14 +224,14 @@ class Watcher(AbstractContextManager["Watcher"]):
         Raises the same errors as a single check.
         """
         while not stop.is_set():
-            end = time.monotonic() + self._every
-            done(self.round())
+            end = time.monotonic() + self._interval
+            done(self.run_check())
             # Each HTTPS request leaves its TLS context in a reference cycle, and the CLI runs the
             # garbage collector rarely.
             gc.collect(1)
             self._observer.wait(stop, end)
 
-    def round(self) -> View:
+    def run_check(self) -> View:
         """Examine the target once, and deliver the new notices and any that are still queued.
 
         Raises:
@@ -234,13 +239,15 @@ class Watcher(AbstractContextManager["Watcher"]):
         """
         replies_before, state = BoundedSocket.replies, self._state
         round_ = self._examine()
-        figures, memory = figures_of(round_, state.baseline), memory_of(round_)
-        all_events, notices = self._judge(round_)
-        notices += self._digest(round_, figures)
+        queue_stats, memory = figures_of(round_, state.baseline), memory_of(round_)
+        all_events, notices = self._evaluate_round(round_)
+        notices += self._update_digest(round_, queue_stats)
         self._plan_full_check(round_)
         queued = self._dispatcher.enqueue(notices, round_)
         try:
-            self.history.record(round_.at, figures, memory, [*dict.fromkeys(all_events + notices)])
+            self.history.record(
+                round_.at, queue_stats, memory, [*dict.fromkeys(all_events + notices)]
+            )
         except OutputError as error:
             self._warn(f"{error.what}: {error.why}")
         is_delivered = self._dispatcher.deliver()
@@ -249,16 +256,19 @@ class Watcher(AbstractContextManager["Watcher"]):
         commands = BoundedSocket.replies - replies_before
         self.view = View(
             state.target,
-            self._every,
+            self._interval,
             round_.at,
             findings=[entry.finding for entry in tracked],
             unconfirmed=frozenset(old.finding for old in tracked if not old.consecutive_rounds),
-            unseen=[unseen.reason for unseen in accept(round_.diagnoses, self._rules).unseen],
-            queues=figures,
+            unseen=[
+                unavailable.reason
+                for unavailable in accept(round_.diagnoses, self._ignore_rules).unseen
+            ],
+            queues=queue_stats,
             counts={name: queue.after.counts for name, queue in round_.queues.items()},
             snapshots=[queue.after for queue in round_.queues.values()],
             memory=memory,
-            archive=self._archive_view(round_.at, has_news=bool(notices)),
+            archive=self._get_archive_view(round_.at, has_news=bool(notices)),
             commands=commands,
             told=queued,
             is_delivered=is_delivered,
@@ -267,20 +277,20 @@ class Watcher(AbstractContextManager["Watcher"]):
             activity=round_.activity,
             deployment=self._settings.deployment,
             silenced_until=self._dispatcher.silenced_until,
-            unusual=self._unusual(),
-            unalerted=self._unalerted(round_, [entry.finding for entry in tracked]),
-            expected_commands=self._expected_commands(round_, commands),
+            unusual=self._get_digest_findings(),
+            unalerted=self._find_unalerted(round_, [entry.finding for entry in tracked]),
+            expected_commands=self._estimate_command_count(round_, commands),
         )
-        if is_delivered and not self._dispatcher.beat():
+        if is_delivered and not self._dispatcher.send_heartbeat():
             self.view = replace(self.view, is_heartbeat_lost=True)
         return self.view
 
     def _examine(self) -> Round:
-        began, settings = time.time(), self._settings
-        is_survey = self._observer.begin_round(self._state.findings.values())
+        started_at, settings = time.time(), self._settings
+        is_full_scan = self._observer.start_round(self._state.findings.values())
         self._routine.checks_all_keys = self._state.checks_all_keys
         try:
-            with self._routine.round(is_survey=is_survey) as masters:
+            with self._routine.collect_samples(is_survey=is_full_scan) as masters:
                 diagnoses = doctor(
                     self._target.request,
                     self._spec,
@@ -291,25 +301,31 @@ class Watcher(AbstractContextManager["Watcher"]):
         except SturdisError as error:
             if self.view.at is None and isinstance(error, UsageError | SpecError | FormatError):
                 raise
-            unseen = Unseen("nothing could be checked without the server")
+            unavailable = Unseen("nothing could be checked without the server")
             finding = outages.unreachable(error, has_answered=bool(self._state.baseline.nodes))
-            return Round(began, time.time(), Diagnoses(self._target.name, [finding], [unseen]))
-        self._target = self._target.with_user()
-        round_ = counters.dated(Round(began, time.time(), diagnoses, masters), self._state.rises)
-        round_ = self._observer.judge(round_, self._target.commands)
-        self._critical = safety_net.critical(round_, self._critical, diagnoses.found)
+            return Round(
+                started_at, time.time(), Diagnoses(self._target.name, [finding], [unavailable])
+            )
+        self._target = self._target.resolve_username()
+        round_ = counters.dated(
+            Round(started_at, time.time(), diagnoses, masters), self._state.rises
+        )
+        round_ = self._observer.evaluate(round_, self._target.commands)
+        self._critical_findings = safety_net.critical(
+            round_, self._critical_findings, diagnoses.found
+        )
         return round_
 
-    def _judge(self, round_: Round) -> tuple[list[Notice], list[Notice]]:
+    def _evaluate_round(self, round_: Round) -> tuple[list[Notice], list[Notice]]:
         """Update the state with a round. Return all of its events, and the notices to send."""
         state, commands = self._state, self._target.commands
         state.baseline, changes, emptied = events.compare(state.baseline, round_, commands)
         changes = [change for change in changes if not self._is_intended(change)]
         findings = [change.finding for change in changes]
-        if self._archive:
+        if self._backup_advice:
             with in_advice(self._target.key_files):
                 findings = backup.with_undo(
-                    changes, self._archive, self._target.key_files, round_.diagnoses.found
+                    changes, self._backup_advice, self._target.key_files, round_.diagnoses.found
                 )
         all_events, notices = [], []
         for event, change in zip(findings, changes, strict=True):
@@ -318,18 +334,18 @@ class Watcher(AbstractContextManager["Watcher"]):
             notices += [notice] if notice else []
         records = round_.diagnoses.auto_restores
         for notice in auto_restores.unsent(records, state.events, round_.at, commands):
-            if not self._is_accepted(notice.finding):
+            if not self._is_ignored(notice.finding):
                 all_events.append(notice)
                 notices.append(notice)
         state.events = [*state.events, *notices][-EVENTS_KEPT:]
         has_sent_flush = any(sent.finding.id == events.FLUSHED for sent in state.events)
-        state.sight, missed, round_ = visibility.compare(
-            state.sight, round_, commands, has_store=bool(self._archive)
+        state.sight, visibility_findings, round_ = visibility.compare(
+            state.sight, round_, commands, has_store=bool(self._backup_advice)
         )
-        detected = (*round_.diagnoses.found, *missed, *self._dispatcher.findings())
+        detected = (*round_.diagnoses.found, *visibility_findings, *self._dispatcher.findings())
         current = []
-        for finding in (*detected, *self._mistakes):
-            if self._is_accepted(finding):
+        for finding in (*detected, *self._config_findings):
+            if self._is_ignored(finding):
                 _log_not_sent(finding, "an ignore rule matches")
             elif not is_alarm(finding):
                 _log_not_sent(finding, "it belongs in the digest")
@@ -339,11 +355,11 @@ class Watcher(AbstractContextManager["Watcher"]):
                 current.append(outages.with_affected_jobs(finding, state.baseline))
         notified = {subject for old in state.findings.values() for subject in old.notified_subjects}
         tracked = state.findings.items()
-        kept = {key: old for key, old in tracked if not self._is_accepted(old.finding)}
+        active_findings = {key: old for key, old in tracked if not self._is_ignored(old.finding)}
         state.findings, updates = tracking.advance(
-            kept, round_, current, self._settings.repeat, emptied, commands=commands
+            active_findings, round_, current, self._settings.repeat, emptied, commands=commands
         )
-        window = SAME_LOSS_ROUNDS * max(self._every, round_.at - round_.began)
+        window = SAME_LOSS_ROUNDS * max(self._interval, round_.at - round_.began)
         for update in updates:
             if events.is_known(update, state.events, window, notified):
                 _log_not_sent(update.finding, "the same loss was already reported")
@@ -351,43 +367,43 @@ class Watcher(AbstractContextManager["Watcher"]):
                 notices.append(update)
         return all_events, notices
 
-    def _digest(self, round_: Round, figures: Mapping[str, Figures]) -> list[Notice]:
+    def _update_digest(self, round_: Round, queue_stats: Mapping[str, Figures]) -> list[Notice]:
         """Add a round to the digest, and return its notices if it is due."""
         state = self._state
         minor = (finding for finding in round_.diagnoses.found if not is_alarm(finding))
-        state.digest.add(round_, (*round_.unusual, *minor), figures)
+        state.digest.add(round_, (*round_.unusual, *minor), queue_stats)
         if not state.digest.is_due(round_.at):
             return []
-        notices = [Notice("digest", round_.at, finding) for finding in self._unusual()]
+        notices = [Notice("digest", round_.at, finding) for finding in self._get_digest_findings()]
         state.digest = digest.Digest(round_.at)
-        return [] if self._rules.accept((digest.ID,), "", None) else notices
+        return [] if self._ignore_rules.should_ignore((digest.ID,), "", None) else notices
 
-    def _unalerted(self, round_: Round, alerts: Sequence[Diagnosis]) -> list[Diagnosis]:
-        critical = (*self._critical, *round_.suspected) if round_.masters else ()
-        unignored = (finding for finding in critical if not self._is_accepted(finding))
+    def _find_unalerted(self, round_: Round, alerts: Sequence[Diagnosis]) -> list[Diagnosis]:
+        critical = (*self._critical_findings, *round_.suspected) if round_.masters else ()
+        unignored = (finding for finding in critical if not self._is_ignored(finding))
         return safety_net.without_alert(unignored, alerts)
 
-    def _expected_commands(self, round_: Round, commands: int) -> int:
+    def _estimate_command_count(self, round_: Round, commands: int) -> int:
         """Estimate the load once, from the first round that reaches the server."""
         if self.view.expected_commands or not round_.masters:
             return self.view.expected_commands
         return sampling.mean_commands(round_, commands)
 
-    def _unusual(self) -> list[Diagnosis]:
+    def _get_digest_findings(self) -> list[Diagnosis]:
         entries = self._state.digest.findings(self._target.commands)
-        return [entry for entry in entries if not self._is_accepted(entry)]
+        return [entry for entry in entries if not self._is_ignored(entry)]
 
     def _is_intended(self, change: events.Event) -> bool:
         """Return whether an event is ignored, or emptied a queue that is drained on purpose."""
-        if self._is_accepted(change.finding):
+        if self._is_ignored(change.finding):
             _log_not_sent(change.finding, "an ignore rule matches")
             return True
         if change.finding.id != events.LOST:
             return False
-        stated = [self._expected]
-        if self._archive:
-            stated.append(backup.expected(self._archive, self._target.key_files))
-        if any(expected.of(change.lost[0]).is_drained_on_purpose for expected in stated):
+        rule_sets = [self._queue_rules]
+        if self._backup_advice:
+            rule_sets.append(backup.expected(self._backup_advice, self._target.key_files))
+        if any(expected.for_queue(change.lost[0]).is_drained_on_purpose for expected in rule_sets):
             _log_not_sent(change.finding, "a per-queue rule allows draining")
             return True
         return False
@@ -399,17 +415,19 @@ class Watcher(AbstractContextManager["Watcher"]):
         if state.checks_all_keys:
             state.full_check_in = FULL_CHECK_PAUSE if round_.has_all_keys else FUTILE_CHECK_PAUSE
         tracked = state.findings.values()
-        is_awaited = any(tracking.awaits_full_check(entry, round_) for entry in tracked)
-        state.checks_all_keys = is_awaited and not state.full_check_in
+        needs_full_check = any(tracking.awaits_full_check(entry, round_) for entry in tracked)
+        state.checks_all_keys = needs_full_check and not state.full_check_in
 
-    def _is_accepted(self, finding: Diagnosis) -> bool:
-        return self._rules.accept(finding.ids, finding.queue, finding.prefix)
+    def _is_ignored(self, finding: Diagnosis) -> bool:
+        return self._ignore_rules.should_ignore(finding.ids, finding.queue, finding.prefix)
 
-    def _archive_view(self, now: float, *, has_news: bool) -> ArchiveView | None:
+    def _get_archive_view(self, now: float, *, has_news: bool) -> ArchiveView | None:
         cached = self.view.archive
-        if not self._archive or (cached and not has_news and now - cached.at < ARCHIVE_SECONDS):
+        if not self._backup_advice or (
+            cached and not has_news and now - cached.at < ARCHIVE_SECONDS
+        ):
             return cached
-        return backup.view(self._archive, self._target.key_files, now)
+        return backup.view(self._backup_advice, self._target.key_files, now)
 
 
 @dataclass(frozen=True)
@@ -428,7 +446,7 @@ class Target:
     unconfirmed: ResolvedTarget | None = None
     """Set until a login shows whether the URL's only credential is a username or a password."""
 
-    def with_user(self) -> "Target":
+    def resolve_username(self) -> "Target":
         """Return a copy whose suggested commands include the username, or self if login fails."""
         if self.unconfirmed:
             with suppress(SturdisError):
@@ -436,9 +454,9 @@ class Target:
                 return replace_fields(self, commands=commands, unconfirmed=None)
         return self
 
-    def advice(self, store: str) -> Advice:
+    def build_advice(self, store: str) -> Advice:
         """Return the builder of suggested commands for its backup."""
-        return Advice.with_commands(store, self.commands, self.name)
+        return Advice.from_commands(store, self.commands, self.name)
 
 
 def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target:
@@ -447,18 +465,25 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
         from sturdis.access.kubernetes.api import connect
         from sturdis.model.spec.load import load_spec
 
-        with connect(request, spec or load_spec()) as (cluster, wanted):
-            name = f"{wanted.name} in namespace {wanted.namespace} of {cluster.name}"
-            return Target(request, name, cluster.commands, wanted)
-    located = locate(request, reads_only=True)
-    up = located.running
-    if located.origin == FROM_UP and not (up and up.at.sentinels):
-        request = replace_fields(request, address=str(located.address))
-    spec = spec or (up.spec if up else Spec())
-    archive, key_files = (up.archive, up.key_files) if up else ("", ())
-    name, is_billed = str(located.address), providers.bills_commands(located.address)
-    unconfirmed = located if located.address.lone_user else None
-    return Target(request, name, located.commands, spec, archive, key_files, is_billed, unconfirmed)
+        with connect(request, spec or load_spec()) as (cluster, cluster_spec):
+            name = f"{cluster_spec.name} in namespace {cluster_spec.namespace} of {cluster.name}"
+            return Target(request, name, cluster.commands, cluster_spec)
+    resolved_target = locate(request, reads_only=True)
+    local_server = resolved_target.running
+    if resolved_target.origin == FROM_UP and not (local_server and local_server.at.sentinels):
+        request = replace_fields(request, address=str(resolved_target.address))
+    spec = spec or (local_server.spec if local_server else Spec())
+    archive, key_files = (
+        (local_server.archive, local_server.key_files) if local_server else ("", ())
+    )
+    name, is_billed = (
+        str(resolved_target.address),
+        providers.bills_commands(resolved_target.address),
+    )
+    unconfirmed = resolved_target if resolved_target.address.lone_user else None
+    return Target(
+        request, name, resolved_target.commands, spec, archive, key_files, is_billed, unconfirmed
+    )
 
 
 def send_test(settings: Settings, target: str) -> dict[str, str]:
@@ -477,10 +502,10 @@ def send_test(settings: Settings, target: str) -> dict[str, str]:
         "No server was checked.",
         "",
     )
-    message = settings.deployment.message(target, [Notice("test", time.time(), finding)])
-    destinations, heartbeat = settings.destinations(), settings.heartbeat_hook()
+    message = settings.deployment.build_message(target, [Notice("test", time.time(), finding)])
+    destinations, heartbeat = settings.create_destinations(), settings.create_heartbeat_webhook()
     failures = {destination.name: destination.send(message) for destination in destinations}
-    return failures | ({"heartbeat": heartbeat.beat()} if heartbeat else {})
+    return failures | ({"heartbeat": heartbeat.send_heartbeat()} if heartbeat else {})
 
 
 def _log_not_sent(finding: Diagnosis, reason: str) -> None:

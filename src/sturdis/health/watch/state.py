@@ -141,14 +141,14 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         Raises:
             OutputError: `output.file`.
         """
-        temporary = self._file.with_suffix(".new")
+        temp_path = self._file.with_suffix(".new")
         try:
             # `files.write_durably` needs flags that Windows lacks.
-            with temporary.open("wb") as file:
+            with temp_path.open("wb") as file:
                 file.write(formats.encode(state))
                 file.flush()
                 os.fsync(file.fileno())
-            temporary.replace(self._file)
+            temp_path.replace(self._file)
         except OSError as error:
             raise OutputError(
                 "output.file",

@@ -47,7 +47,7 @@ def find_problem(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> str:
 
 
 def _problems(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> Iterator[str]:
-    names = [entry.name for entry in manifest.loaded]
+    names = [entry.name for entry in manifest.active_files]
     for name in sorted(set(names)):
         if names.count(name) > 1:
             yield f"it lists {_text(name)} twice"
@@ -57,7 +57,7 @@ def _problems(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> Iterator[
         if file is None:
             continue
         if name in names:
-            if file.number > state.last_number(is_base=file.is_base):
+            if file.number > state.get_last_sequence(is_base=file.is_base):
                 yield (
                     f"its sequence number for {_text(name)} is too low, so a server would "
                     "overwrite the file"
@@ -78,7 +78,7 @@ class _ServerView:
         self._increments = manifest.increments
         self._history = {entry.name for entry in manifest.entries if entry.kind is FileKind.HISTORY}
 
-    def last_number(self, *, is_base: bool) -> int:
+    def get_last_sequence(self, *, is_base: bool) -> int:
         """Return the sequence number of the latest base or incremental file, or 0 if none."""
         if is_base:
             return self._base.sequence if self._base else 0
@@ -91,25 +91,30 @@ class _ServerView:
 
     def is_superseded(self, file: _Numbered) -> bool:
         """Return whether the loaded files already contain this file's data."""
-        if self._base is None or file.number > self.last_number(is_base=file.is_base):
+        if self._base is None or file.number > self.get_last_sequence(is_base=file.is_base):
             return self._is_from_unfinished_rewrite(file)
-        of_base = _number(self._base)
+        base_sequence = _number(self._base)
         if file.is_base:
-            return file.number < of_base
+            return file.number < base_sequence
         first = self._increments[0].sequence
-        if file.number < of_base <= first:
+        if file.number < base_sequence <= first:
             return True
         # after failed rewrites, the successful one replaced more than one increment
-        written, base = self._files[file.name].modified, self._files[self._base.name].modified
-        return file.number < first and written <= base
+        file_mtime, base_mtime = (
+            self._files[file.name].modified,
+            self._files[self._base.name].modified,
+        )
+        return file.number < first and file_mtime <= base_mtime
 
     def _is_from_unfinished_rewrite(self, file: _Numbered) -> bool:
         """Return whether a rewrite was killed after renaming this file, before the new manifest.
 
         In that case the manifest already lists the increment that the rewrite opened.
         """
-        named = file.name in self._history
-        return file.is_base and self._base is not None and not named and len(self._increments) > 1
+        is_history = file.name in self._history
+        return (
+            file.is_base and self._base is not None and not is_history and len(self._increments) > 1
+        )
 
 
 def _parse_name(name: bytes, manifest: Manifest) -> _Numbered | None:

@@ -81,7 +81,7 @@ def require_kept(copied: Manifest, now: Manifest) -> None:
     Raises:
         DataError: `data.changed`.
     """
-    gone = {item.name for item in copied.loaded} - {entry.name for entry in now.entries}
+    gone = {item.name for item in copied.active_files} - {entry.name for entry in now.entries}
     if gone:
         raise DataError(
             "data.changed",

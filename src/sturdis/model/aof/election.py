@@ -43,28 +43,28 @@ class Holding(Struct, frozen=True):
     """Why the data is damaged or could not be checked."""
 
     @property
-    def stamped(self) -> tuple[int, int]:
+    def stamp_position(self) -> tuple[int, int]:
         """The term and sequence of its stamp; zeros without one."""
         return (self.stamp.term, self.stamp.sequence) if self.stamp else (0, 0)
 
     @property
     def position(self) -> tuple[int, int, int]:
         """Term, sequence, and bytes after the stamp."""
-        return (*self.stamped, self.after)
+        return (*self.stamp_position, self.after)
 
     def __str__(self) -> str:
         if self.state in ("empty", "unseen"):
             return f"{self.state}: {self.problem}" if self.problem else self.state
-        term, sequence = self.stamped
-        reach = f"term {term}, stamp {sequence}" if self.stamp else "no recorded position"
-        more = f", then {units.human_bytes(self.after)} of writes" if self.after else ""
-        return f"{self.state}, {reach}{more}" + (f": {self.problem}" if self.problem else "")
+        term, sequence = self.stamp_position
+        position = f"term {term}, stamp {sequence}" if self.stamp else "no recorded position"
+        suffix = f", then {units.human_bytes(self.after)} of writes" if self.after else ""
+        return f"{self.state}, {position}{suffix}" + (f": {self.problem}" if self.problem else "")
 
 
 def parse_holding(line: str) -> Holding:
     """Read a line of the pod scripts: STATE TERM SEQUENCE AFTER EXACT WRITTEN HISTORY."""
     word, *fields = line.split() or [""]
-    state = next((known for known in get_args(State) if known == word), None)
+    state = next((candidate for candidate in get_args(State) if candidate == word), None)
     match fields:
         case [*numbers, history] if state and all(map(str.isdecimal, numbers)):
             with suppress(ValueError):
@@ -86,7 +86,7 @@ def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
         holdings: The data of each member.
         named: The last master according to the sentinels, which wins a tie.
     """
-    non_empty = [number for number, holding in enumerate(holdings) if holding.state != "empty"]
+    non_empty = [index for index, holding in enumerate(holdings) if holding.state != "empty"]
     if not non_empty:
         return named or 0
     foreign_members = foreign(holdings)
@@ -97,15 +97,15 @@ def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
     ]
     if not intact:
         return (
-            non_empty[0]
-            if [holdings[number].state for number in non_empty] == ["repaired"]
-            else None
+            non_empty[0] if [holdings[index].state for index in non_empty] == ["repaired"] else None
         )
     best = _furthest(holdings, intact, named)
-    doubts = foreign_members | {
+    uncertain_members = foreign_members | {
         member for member in non_empty if _may_be_further(holdings[member], holdings[best])
     }
-    return best if not doubts or len(set(intact) - doubts) >= MAJORITY else None
+    return (
+        best if not uncertain_members or len(set(intact) - uncertain_members) >= MAJORITY else None
+    )
 
 
 def named_master(views: Sequence[tuple[int, Place]]) -> Place | None:
@@ -130,13 +130,13 @@ def foreign(holdings: Sequence[Holding]) -> set[int]:
     stamped = {
         member: holding.stamp.lineage for member, holding in enumerate(holdings) if holding.stamp
     }
-    lineages = {number: lineage for number, lineage in stamped.items() if lineage}
+    lineages = {index: lineage for index, lineage in stamped.items() if lineage}
     if len(set(lineages.values())) <= 1:
         return set()
     intact = Counter(
         lineage for member, lineage in lineages.items() if holdings[member].state == "whole"
     )
-    return {number for number, lineage in lineages.items() if intact[lineage] < MAJORITY}
+    return {index for index, lineage in lineages.items() if intact[lineage] < MAJORITY}
 
 
 def describe(holdings: Sequence[Holding]) -> list[str]:
@@ -144,22 +144,28 @@ def describe(holdings: Sequence[Holding]) -> list[str]:
     foreign_members = foreign(holdings)
     return [
         f"{holding}. Its data comes from a different deployment than another server's data"
-        if number in foreign_members
+        if index in foreign_members
         else str(holding)
-        for number, holding in enumerate(holdings)
+        for index, holding in enumerate(holdings)
     ]
 
 
-def _furthest(holdings: Sequence[Holding], whole: Sequence[int], named: int | None) -> int:
+def _furthest(
+    states: Sequence[Holding], intact_members: Sequence[int], last_master: int | None
+) -> int:
     ranked = sorted(
-        whole,
-        key=lambda member: (holdings[member].stamped, member == named, holdings[member].written),
+        intact_members,
+        key=lambda member: (
+            states[member].stamp_position,
+            member == last_master,
+            states[member].written,
+        ),
         reverse=True,
     )
-    first = holdings[ranked[0]]
+    first = states[ranked[0]]
     if first.stamp is None and not first.is_exact:  # its increments begin at an unknown point
         return ranked[0]
-    return max(ranked, key=lambda number: holdings[number].position)
+    return max(ranked, key=lambda index: states[index].position)
 
 
 def _may_be_further(member: Holding, best: Holding) -> bool:
@@ -175,7 +181,7 @@ def covers(source: Stamp | None, member: Holding) -> bool:
     if member.state != "whole" or member.stamp is None or source is None:
         return False
     shared = {source.parent: source.branch, source.history: source.sequence}
-    reach = shared.get(member.stamp.history, 0)
+    shared_sequence = shared.get(member.stamp.history, 0)
     if member.is_exact and not member.after:
-        return member.stamp.sequence <= reach
-    return member.stamp.sequence < reach and not member.was_master
+        return member.stamp.sequence <= shared_sequence
+    return member.stamp.sequence < shared_sequence and not member.was_master

@@ -49,7 +49,7 @@ class StoredData(Struct, frozen=True):
         return self.name.endswith(".rdb")
 
     @property
-    def is_led(self) -> bool:
+    def is_multi_part(self) -> bool:
         """Whether this is a multi-part AOF, with a manifest."""
         return self.name.endswith(".manifest")
 
@@ -73,7 +73,7 @@ class FolderSurvey(Struct, frozen=True):
         """The data that was written last; None if there is none."""
         return self.data[0] if self.data else None
 
-    def free_copy(self, name: str) -> str:
+    def find_unused_copy_path(self, name: str) -> str:
         """Return a free path in the folder for a copy of the file `name`."""
         free = next(copy for copy in copy_names(name) if copy not in self.names)
         return f"{self.folder.rstrip('/')}/{free}"
@@ -136,18 +136,18 @@ def save_first(found: FolderSurvey) -> str:
         return ""
     commands = Commands(address=server.address or "ADDRESS")
     if not server.has_file and not server.is_contained:
-        switch_on = commands.sturdis("doctor", "--append-only")
+        enable_command = commands.sturdis("doctor", "--append-only")
         return (
             "before you stop the server, have it write all its data to the directory:\n"
-            f"  {switch_on}"
+            f"  {enable_command}"
         )
-    enter = f"nsenter -t {server.pid} -n " if server.is_contained else ""
-    check = f"{enter}{commands.redis('info', 'persistence')}"
+    nsenter_prefix = f"nsenter -t {server.pid} -n " if server.is_contained else ""
+    check = f"{nsenter_prefix}{commands.redis('info', 'persistence')}"
     if server.has_file:
-        write = f"{enter}{commands.redis('bgrewriteaof')}"
+        write = f"{nsenter_prefix}{commands.redis('bgrewriteaof')}"
     else:  # -L: the targets of symlinks would be replaced too
         copy = shell_command("cp", "-aL", found.folder, found.copy)
-        write = f"{copy} && {enter}{commands.redis('config', 'set', 'appendonly', 'yes')}"
+        write = f"{copy} && {nsenter_prefix}{commands.redis('config', 'set', 'appendonly', 'yes')}"
     return (
         "have the server write all its data to the directory:\n"
         f"  {write}\n"
@@ -169,17 +169,17 @@ def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
     newest = found.newest
     if newest is None or not found.names & {SINGLE_FILE, SNAPSHOT}:
         return
-    if newest.is_led:
+    if newest.is_multi_part:
         raise _custom_name_error(found, newest)
     then = then or PLAIN.sturdis("up", "--data", found.folder, "--server", "PATH")
     steps = f"{conversion(found.folder, newest)} && {then}"
-    do = f"{look_first(found)}\n  {steps}\nThe converted data requires Redis 7 or later"
+    advice = f"{look_first(found)}\n  {steps}\nThe converted data requires Redis 7 or later"
     if newest.name == SNAPSHOT and SINGLE_FILE not in found.names:
         raise DataError(
             "data.rdb_only",
             f"{found.folder} contains a snapshot but no append-only file",
             why=f"with appendonly yes, a server ignores {SNAPSHOT} and would start empty",
-            do=do,
+            do=advice,
         )
     older = ", ".join(sorted(found.names & {SINGLE_FILE, SNAPSHOT} - {newest.name}))
     raise DataError(
@@ -188,24 +188,24 @@ def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
         why=f"{SINGLE_FILE} is a single file, but Redis 7.0 and later use several files and a "
         "manifest"
         + (f". Based on modification times, {newest.name} is newer than {older}" if older else ""),
-        do=do,
+        do=advice,
     )
 
 
-def _custom_name_error(survey: FolderSurvey, newest: StoredData) -> DataError:
-    folder = survey.folder.rstrip("/")
+def _custom_name_error(scan: FolderSurvey, newest: StoredData) -> DataError:
+    folder = scan.folder.rstrip("/")
     aof_directory, _, name = newest.name.partition("/")
     copy = shell_command("cp", "-a", f"{folder}/{aof_directory}", f"{folder}/{FOLDER}")
     if name != MANIFEST:
-        renamed = shell_command("mv", f"{folder}/{FOLDER}/{name}", f"{folder}/{USUAL}")
-        copy = f"{copy} && {renamed}"
+        rename_command = shell_command("mv", f"{folder}/{FOLDER}/{name}", f"{folder}/{USUAL}")
+        copy = f"{copy} && {rename_command}"
     return DataError(
         "data.manifest",
-        f"the append-only file in {survey.folder} has a custom name",
+        f"the append-only file in {scan.folder} has a custom name",
         why=f"{newest.name} is newer than "
-        f"{SNAPSHOT if SNAPSHOT in survey.names else SINGLE_FILE}, and was written by a "
+        f"{SNAPSHOT if SNAPSHOT in scan.names else SINGLE_FILE}, and was written by a "
         "server with a custom appenddirname or appendfilename",
-        do=f"{look_first(survey, 'copy the append-only file to the default name')}\n"
+        do=f"{look_first(scan, 'copy the append-only file to the default name')}\n"
         f"  {copy}\n"
         "Then run this command again",
     )
@@ -243,7 +243,7 @@ def newer_beside(found: FolderSurvey) -> str:
     if newest is None or found.find(USUAL) is None:
         return ""
     if newest.name == USUAL:
-        manifests = (item.name for item in found.data if item.is_led and item.name != USUAL)
+        manifests = (item.name for item in found.data if item.is_multi_part and item.name != USUAL)
         other_manifest = next(manifests, "")
         return other_manifest and (
             f"{other_manifest} lists other data files, written by a server with a different "
@@ -269,13 +269,13 @@ def take_snapshot(found: FolderSurvey, snapshot: StoredData) -> str:
 
     No server may run on the folder.
     """
-    aside = shell_command("mv", f"{found.folder.rstrip('/')}/{FOLDER}", found.copy)
-    return f"{aside} && {conversion(found.folder, snapshot)}"
+    move_command = shell_command("mv", f"{found.folder.rstrip('/')}/{FOLDER}", found.copy)
+    return f"{move_command} && {conversion(found.folder, snapshot)}"
 
 
 def newer_snapshot(found: FolderSurvey, snapshot: StoredData) -> DataError:
     """Return the error that `snapshot` is newer than the AOF, with a command to choose either."""
-    aside = shell_command("mv", f"{found.folder.rstrip('/')}/{snapshot.name}", found.copy)
+    move_command = shell_command("mv", f"{found.folder.rstrip('/')}/{snapshot.name}", found.copy)
     return DataError(
         "data.newer_snapshot",
         f"{found.folder} contains two different versions of the data",
@@ -287,5 +287,5 @@ def newer_snapshot(found: FolderSurvey, snapshot: StoredData) -> DataError:
         "To use the newer snapshot:\n"
         f"  {take_snapshot(found, snapshot)}\n"
         "To use the older append-only file:\n"
-        f"  {aside}",
+        f"  {move_command}",
     )

@@ -131,13 +131,13 @@ def require_files(folder: str, manifest: Manifest, present: Collection[bytes]) -
     Raises:
         DataError: `data.missing_file`.
     """
-    missing = [item.name for item in manifest.loaded if item.name not in present]
+    missing = [item.name for item in manifest.active_files if item.name not in present]
     if missing:
-        shown = ", ".join(name.decode(errors="replace") for name in missing)
+        missing_names = ", ".join(name.decode(errors="replace") for name in missing)
         raise DataError(
             "data.missing_file",
             f"the manifest in {folder} lists files that do not exist",
-            why=f"a server cannot load the data without {shown}",
+            why=f"a server cannot load the data without {missing_names}",
             do=f"restore the missing files from a backup of the directory.\n{_or_repair(folder)}",
         )
 
@@ -211,13 +211,13 @@ def decide(path: str, scan: Scan, *, last: bool, torn: int = 0) -> CutTail | Non
     if not last:
         why = f"it ends with {_TAILS[scan.tail]}, so a server would not load the files after it"
         raise _refuse_truncation("data.torn_earlier", path, scan, why)
-    if scan.excess - torn > MAX_CUT:
+    if scan.tail_size - torn > MAX_CUT:
         why = (
             f"it ends with {_TAILS[scan.tail]}, but Sturdis never removes more than "
             f"{units.human_bytes(MAX_CUT)} automatically"
         )
         raise _refuse_truncation("data.long_tail", path, scan, why)
-    return CutTail(path, scan.safe_end, scan.excess, scan.tail)
+    return CutTail(path, scan.safe_end, scan.tail_size, scan.tail)
 
 
 _TAILS = {
@@ -236,8 +236,8 @@ def _refuse_truncation(code: str, path: str, scan: Scan, why: str) -> DataError:
     cut_directory = f"{_data_folder_of(aof_directory)}/{CUT_FOLDER}"
     backup = f"{cut_directory}/{name}.{scan.size}"
     truncate = " && ".join(
-        shell_command(*words)
-        for words in (
+        shell_command(*argv)
+        for argv in (
             ("mkdir", "-p", cut_directory),
             ("mkdir", backup),  # fails the second time, before the copy would be overwritten
             ("cp", path, backup),
@@ -247,7 +247,7 @@ def _refuse_truncation(code: str, path: str, scan: Scan, why: str) -> DataError:
     return DataError(
         code,
         (
-            f"{path} is damaged after byte {scan.safe_end}, with {units.human_bytes(scan.excess)} "
+            f"{path} is damaged after byte {scan.safe_end}, with {units.human_bytes(scan.tail_size)} "
             "remaining"
         ),
         why=f"{why}{fault_note}",

@@ -31,15 +31,15 @@ def split_words(line: bytes) -> list[bytes]:
         ValueError: A quote is not closed, or text follows the closing quote.
     """
     words = []
-    at = _skip_blanks(line, 0)
-    while at < len(line):
-        word = _WORD.match(line, at)
+    offset = _skip_blanks(line, 0)
+    while offset < len(line):
+        word = _WORD.match(line, offset)
         if word is None:
             raise ValueError("a quote is not closed, or is not followed by a space")
         double = _ESCAPE.sub(_unescape, word["double"] or b"")
         single = (word["single"] or b"").replace(b"\\'", b"'")
         words.append(word["plain"] + double + single)
-        at = _skip_blanks(line, word.end())
+        offset = _skip_blanks(line, word.end())
     return words
 
 
@@ -50,9 +50,9 @@ def quote_word(word: bytes) -> bytes:
     return b'"' + b"".join(map(_escape_byte, word)) + b'"'
 
 
-def _skip_blanks(line: bytes, at: int) -> int:
-    blanks = _BLANKS.match(line, at)
-    return at if blanks is None else blanks.end()
+def _skip_blanks(line: bytes, offset: int) -> int:
+    blanks = _BLANKS.match(line, offset)
+    return offset if blanks is None else blanks.end()
 
 
 def _unescape(escape: re.Match[bytes]) -> bytes:
@@ -112,7 +112,7 @@ class Manifest(Struct, frozen=True):
         return tuple(entry for entry in self.entries if entry.kind is FileKind.INCREMENT)
 
     @property
-    def loaded(self) -> tuple[ManifestEntry, ...]:
+    def active_files(self) -> tuple[ManifestEntry, ...]:
         """The files that a server loads, in order."""
         return (*((self.base,) if self.base else ()), *self.increments)
 
@@ -209,8 +209,9 @@ def _refuse_out_of_order(entry: ManifestEntry, before: list[ManifestEntry]) -> N
 
 def _format_entry(entry: ManifestEntry) -> bytes:
     sequence, kind = str(entry.sequence).encode(), entry.kind.value.encode()
-    known = zip(KNOWN, (entry.name, sequence, kind), strict=True)
+    required_pairs = zip(KNOWN, (entry.name, sequence, kind), strict=True)
     pairs = (
-        b"%b %b" % (quote_word(key), quote_word(value)) for key, value in (*known, *entry.others)
+        b"%b %b" % (quote_word(key), quote_word(value))
+        for key, value in (*required_pairs, *entry.others)
     )
     return b" ".join(pairs) + b"\n"

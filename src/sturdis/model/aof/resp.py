@@ -94,8 +94,8 @@ def short_commands(names: tuple[tuple[bytes, int], ...] | None = None) -> re.Pat
 def _names_pattern(names: tuple[tuple[bytes, int], ...], count: int) -> bytes:
     """Return the pattern for the names of commands whose arity allows `count` words."""
     by_length: dict[int, list[bytes]] = {}
-    for name, words in names:
-        if words == count or count >= -words > 0:
+    for name, arity in names:
+        if arity == count or count >= -arity > 0:
             by_length.setdefault(len(name), []).extend((name, name.lower()))
     lengths = (
         rb"%d\r\n(?:%b)" % (length, b"|".join(map(re.escape, sorted(same_length))))
@@ -106,17 +106,18 @@ def _names_pattern(names: tuple[tuple[bytes, int], ...], count: int) -> bytes:
 
 def _short_argument() -> bytes:
     """Return the pattern for one short argument, branching on each digit of its length."""
-    tens = (
-        rb"%d(?:%b)" % (ten, b"|".join((rb"\r\n.{%d}" % ten, *_lengths_from(ten))))
-        for ten in range(10)
+    branches = (
+        rb"%d(?:%b)"
+        % (first_digit, b"|".join((rb"\r\n.{%d}" % first_digit, *_lengths_from(first_digit))))
+        for first_digit in range(10)
     )
-    return rb"\$(?:%b)\r\n" % b"|".join(tens)
+    return rb"\$(?:%b)\r\n" % b"|".join(branches)
 
 
-def _lengths_from(ten: int) -> list[bytes]:
-    if not 0 < ten <= SHORT_ARGUMENT // 10:
+def _lengths_from(first_digit: int) -> list[bytes]:
+    if not 0 < first_digit <= SHORT_ARGUMENT // 10:
         return []
-    return [rb"%d\r\n.{%d}" % (number, 10 * ten + number) for number in range(10)]
+    return [rb"%d\r\n.{%d}" % (number, 10 * first_digit + number) for number in range(10)]
 
 
 MULTI, EXEC = b"*1\r\n$5\r\nMULTI\r\n", b"*1\r\n$4\r\nEXEC\r\n"
@@ -147,56 +148,61 @@ class Layout(Struct, frozen=True):
         """Return the command or transaction that holds the byte at `offset`, or None."""
         return next((unit for unit in self.units if unit.start <= offset < unit.end), None)
 
-    def frame_bytes(self, start: int) -> list[int]:
+    def get_framing_offsets(self, start: int) -> list[int]:
         """Return the offsets of all framing bytes from `start` on."""
-        return [at for item in self.frame for at in range(item.start, item.end) if at >= start]
+        return [
+            offset
+            for item in self.frame
+            for offset in range(item.start, item.end)
+            if offset >= start
+        ]
 
 
 def layout(content: bytes) -> Layout:
     """Parse the valid prefix of an incremental file."""
     units: list[Span] = []
     frame: list[Span] = []
-    at = 0
-    begun: int | None = None
-    while (end := _end_of_entry(content, at, frame)) is not None:
-        command = content[at:end]
+    offset = 0
+    multi_start: int | None = None
+    while (end := _end_of_entry(content, offset, frame)) is not None:
+        command = content[offset:end]
         if command == MULTI:
-            begun = at
-        elif command == EXEC and begun is not None:
-            units.append(Span(begun, end))
-            begun = None
-        elif begun is None and command[:1] == b"*":
-            units.append(Span(at, end))
-        at = end
+            multi_start = offset
+        elif command == EXEC and multi_start is not None:
+            units.append(Span(multi_start, end))
+            multi_start = None
+        elif multi_start is None and command[:1] == b"*":
+            units.append(Span(offset, end))
+        offset = end
     return Layout(tuple(units), tuple(frame))
 
 
-def _end_of_entry(content: bytes, at: int, frame: list[Span]) -> int | None:
-    """Return the end of the command or annotation at `at`; None if it is incomplete.
+def _end_of_entry(content: bytes, offset: int, frame: list[Span]) -> int | None:
+    """Return the end of the command or annotation at `offset`; None if it is incomplete.
 
     The framing of a complete command is appended to `frame`.
     """
-    if annotation := ANNOTATION.match(content, at):
+    if annotation := ANNOTATION.match(content, offset):
         return annotation.end()
-    spans = list(_frame_of_command(content, at))
+    spans = list(_frame_of_command(content, offset))
     if not spans or spans[-1] is None:
         return None
     frame.extend(span for span in spans if span)
     return max(span.end for span in spans if span)
 
 
-def _frame_of_command(content: bytes, at: int) -> Iterator[Span | None]:
-    count = COUNT.match(content, at)
+def _frame_of_command(content: bytes, offset: int) -> Iterator[Span | None]:
+    count = COUNT.match(content, offset)
     if count is None:
         return
-    yield Span(at, count.end())
-    at = count.end()
+    yield Span(offset, count.end())
+    offset = count.end()
     for _argument in range(int(count[1])):
-        length = LENGTH.match(content, at)
+        length = LENGTH.match(content, offset)
         end = length.end() + int(length[1]) if length else 0
         if length is None or content[end : end + 2] != CRLF:
             yield None
             return
-        yield Span(at, length.end())
+        yield Span(offset, length.end())
         yield Span(end, end + 2)
-        at = end + 2
+        offset = end + 2

@@ -42,7 +42,7 @@ class Scan(Struct, frozen=True):
     """Offset of the first invalid byte; the size, if the file is merely truncated."""
 
     @property
-    def excess(self) -> int:
+    def tail_size(self) -> int:
         """The number of bytes after the safe end."""
         return self.size - self.safe_end
 
@@ -84,7 +84,7 @@ def run(
         scanner.feed(chunk)
         if scanner.stopped:
             break
-    return Run(scanner.judge(), scanner.command, scanner.in_transaction)
+    return Run(scanner.finish(), scanner.command, scanner.in_transaction)
 
 
 def scan(chunks: Iterable[bytes], *, strict: bool = False) -> Scan:
@@ -99,7 +99,7 @@ def scan(chunks: Iterable[bytes], *, strict: bool = False) -> Scan:
     scanner = _Scanner(strict=strict)
     for chunk in chunks:
         scanner.feed(chunk)
-    return scanner.judge()
+    return scanner.finish()
 
 
 def torn_bytes(chunks: Iterable[bytes]) -> int:
@@ -139,93 +139,93 @@ class _Scanner:
         self._separator = None if strict else resp.READ_SEPARATOR
         self._arities = arities
         self._is_other = is_other
-        self._short: re.Pattern[bytes] | None = None
+        self._fast_pattern: re.Pattern[bytes] | None = None
         self._size = 0
         self._start = 0
         """File offset of the buffer; everything before it has been scanned."""
         self._buffer: list[bytes] = []
-        self._wanted = 1
+        self._bytes_needed = 1
         self.command = 0
         """The offset of the current command. The next three attributes describe it too."""
         self._count = 0
-        self._missing = 0
+        self._remaining_args = 0
         self._name: bytes | None = None
         self.in_transaction = False
         self._annotation_at: int | None = None
         """Offset of the first annotation inside the transaction."""
         self._safe_end = 0
-        self._fault: int | None = None
+        self._error_offset: int | None = None
         self._only_nuls = True
         """Whether all bytes from the fault on are NUL."""
 
     @property
     def stopped(self) -> bool:
         """Whether an invalid byte was found."""
-        return self._fault is not None
+        return self._error_offset is not None
 
     @property
     def torn_bytes(self) -> int:
         """The size of the incomplete last command."""
-        return self._size - self.command if self._missing else 0
+        return self._size - self.command if self._remaining_args else 0
 
     def feed(self, chunk: bytes) -> None:
         """Scan the next bytes of the file."""
         self._size += len(chunk)
-        if self._fault is not None:
+        if self._error_offset is not None:
             self._only_nuls = self._only_nuls and not chunk.strip(b"\0")
             return
         self._buffer.append(chunk)
-        if self._size - self._start >= self._wanted:
+        if self._size - self._start >= self._bytes_needed:
             self._read(b"".join(self._buffer))
 
     def _read(self, buffer: bytes) -> None:
-        at = 0
+        offset = 0
         try:
             while True:
-                if self._missing:
-                    at = self._read_arguments(buffer, at)
-                    self._end_command(buffer, at)
+                if self._remaining_args:
+                    offset = self._read_arguments(buffer, offset)
+                    self._end_command(buffer, offset)
                 else:
-                    at = self._skip_short_commands(buffer, at)
-                    at = self._read_header(buffer, at)
-        except _IncompleteError as short:
-            self._buffer = [buffer[at:]]
-            self._wanted = short.wanted
-            self._start += at
+                    offset = self._skip_short_commands(buffer, offset)
+                    offset = self._read_header(buffer, offset)
+        except _IncompleteError as incomplete:
+            self._buffer = [buffer[offset:]]
+            self._bytes_needed = incomplete.wanted
+            self._start += offset
         except _FaultError as fault:
             self._buffer = []
-            self._fault = fault.at
+            self._error_offset = fault.at
             self._only_nuls = not buffer[max(0, fault.at - self._start) :].strip(b"\0")
 
-    def _skip_short_commands(self, buffer: bytes, at: int) -> int:
+    def _skip_short_commands(self, buffer: bytes, offset: int) -> int:
         if self._size < FAST_FROM:
-            return at
-        if self._short is None:
+            return offset
+        if self._fast_pattern is None:
             names = None if self._arities is None else tuple(self._arities.items())
-            self._short = resp.short_commands(names)
-        match = self._short.match(buffer, at)
-        end = at if match is None else match.end()
-        if end > at:
+            self._fast_pattern = resp.short_commands(names)
+        match = self._fast_pattern.match(buffer, offset)
+        end = offset if match is None else match.end()
+        if end > offset:
             self._advance_safe_end(end)
         return end
 
-    def _read_header(self, buffer: bytes, at: int) -> int:
+    def _read_header(self, buffer: bytes, offset: int) -> int:
         """Consume an annotation, or the header of a command."""
-        if buffer[at : at + 1] == b"#":
-            end = self._match_line(resp.ANNOTATION, buffer, at).end()
+        if buffer[offset : offset + 1] == b"#":
+            end = self._match_line(resp.ANNOTATION, buffer, offset).end()
             if self.in_transaction and self._annotation_at is None:
-                self._annotation_at = self._start + at
+                self._annotation_at = self._start + offset
             self._advance_safe_end(end)
             return end
-        count = self._match_line(self._count_line, buffer, at)
-        self.command, self._count, self._name = self._start + at, int(count[1]), None
-        self._missing = self._count
+        count = self._match_line(self._count_line, buffer, offset)
+        self.command, self._count, self._name = self._start + offset, int(count[1]), None
+        self._remaining_args = self._count
         return count.end()
 
-    def _read_arguments(self, buffer: bytes, at: int) -> int:
+    def _read_arguments(self, buffer: bytes, offset: int) -> int:
         """Consume the complete arguments of the current command."""
-        missing, length_at = self._missing, self._length_line.match
-        while missing and (length := length_at(buffer, at)):
+        missing, match_length = self._remaining_args, self._length_line.match
+        while missing and (length := match_length(buffer, offset)):
             end = length.end() + int(length[1])
             if buffer[end : end + 2] != resp.CRLF and not self._is_tolerated_terminator(
                 buffer, end
@@ -234,25 +234,25 @@ class _Scanner:
             if self._name is None:
                 name_end = min(end, length.end() + NAME_BYTES)
                 self._name = buffer[length.end() : name_end].upper()
-            at = end + 2
+            offset = end + 2
             missing -= 1
-        self._missing = missing
-        return at
+        self._remaining_args = missing
+        return offset
 
     def _is_tolerated_terminator(self, buffer: bytes, at: int) -> bool:
         """Return whether servers accept these two bytes in place of an argument's CRLF."""
         return self._separator is not None and self._separator.match(buffer, at) is not None
 
-    def _end_command(self, buffer: bytes, at: int) -> None:
-        if self._missing:
-            length = self._match_line(self._length_line, buffer, at)
+    def _end_command(self, buffer: bytes, offset: int) -> None:
+        if self._remaining_args:
+            length = self._match_line(self._length_line, buffer, offset)
             end = length.end() + int(length[1])
             ending = buffer[end : end + 2]
             if self._arities is not None and int(length[1]) > LONGEST:
-                raise _FaultError(self._start + at)
+                raise _FaultError(self._start + offset)
             is_short = len(ending) == 1 and self._is_tolerated_terminator(ending + b"\n", 0)
             if is_short or resp.CRLF.startswith(ending):
-                raise _IncompleteError(end + 2 - at)
+                raise _IncompleteError(end + 2 - offset)
             raise _FaultError(self._start + end + (ending[:1] == b"\r"))
         is_known = self._arities is None or self._has_valid_arity(self._arities)
         if not is_known or resp.is_never_written(self._name or b""):
@@ -262,36 +262,38 @@ class _Scanner:
                 raise _FaultError(self.command)
             self.in_transaction = not self.in_transaction
             self._annotation_at = None
-        self._advance_safe_end(at)
+        self._advance_safe_end(offset)
 
     def _has_valid_arity(self, arities: Mapping[bytes, int]) -> bool:
         name = self._name or b""
-        words = arities.get(name)
-        if words is None:
+        arity = arities.get(name)
+        if arity is None:
             return self._is_other is not None and self._is_other(name)
-        return self._count == words or self._count >= -words > 0
+        return self._count == arity or self._count >= -arity > 0
 
     def _advance_safe_end(self, end: int) -> None:
         if not self.in_transaction:
             self._safe_end = self._start + end
 
-    def _match_line(self, kind: re.Pattern[bytes], buffer: bytes, at: int) -> re.Match[bytes]:
-        match = kind.match(buffer, at)
+    def _match_line(
+        self, pattern: re.Pattern[bytes], buffer: bytes, offset: int
+    ) -> re.Match[bytes]:
+        match = pattern.match(buffer, offset)
         if match is not None:
             return match
-        beginning = resp.BEGINNINGS[kind].match(buffer, at)
-        valid_end = at if beginning is None else beginning.end()
+        beginning = resp.BEGINNINGS[pattern].match(buffer, offset)
+        valid_end = offset if beginning is None else beginning.end()
         if valid_end == len(buffer):
-            raise _IncompleteError(valid_end - at + 1)
+            raise _IncompleteError(valid_end - offset + 1)
         raise _FaultError(self._start + valid_end)
 
-    def judge(self) -> Scan:
+    def finish(self) -> Scan:
         """Return the result, after the whole file was fed."""
         corrupt_at = self._find_corruption()
         if corrupt_at is not None:
             return Scan(self._size, self._safe_end, Tail.CORRUPT, corrupt_at)
-        if self._fault is not None:
-            return Scan(self._size, self._safe_end, Tail.NULS, self._fault)
+        if self._error_offset is not None:
+            return Scan(self._size, self._safe_end, Tail.NULS, self._error_offset)
         tail = Tail.OPEN_TRANSACTION if self.in_transaction else Tail.TORN_COMMAND
         if self._safe_end == self._size:
             tail = Tail.NONE
@@ -301,7 +303,9 @@ class _Scanner:
         """Return the offset of damage that an interrupted last write cannot explain, if any."""
         if self._annotation_at is not None:  # a transaction is written at once, within one second
             return self._annotation_at
-        if self._fault is not None:
-            return None if self._only_nuls else self._fault
-        inside = resp.COMMAND_INSIDE.search(b"".join(self._buffer)) if self._missing else None
+        if self._error_offset is not None:
+            return None if self._only_nuls else self._error_offset
+        inside = (
+            resp.COMMAND_INSIDE.search(b"".join(self._buffer)) if self._remaining_args else None
+        )
         return None if inside is None else self._start + inside.start() + len(resp.CRLF)

@@ -65,7 +65,7 @@ class Login(Struct, frozen=True):
     """How many seconds the sentinels allow a master to be busy, or 0 if unknown or unset."""
 
     @property
-    def silent_seconds(self) -> int:
+    def socket_timeout_seconds(self) -> int:
         """The socket timeout. It must outlast a script, or the client would send it again."""
         return max(SILENT_SECONDS, self.longest_script + SCRIPT_MARGIN)
 
@@ -231,7 +231,7 @@ def typescript(login: Login) -> str:
     limits = {
         "retry": round(1000 * RETRY_SECONDS),
         "connect": 1000 * CONNECT_SECONDS,
-        "silent": 1000 * login.silent_seconds,
+        "silent": 1000 * login.socket_timeout_seconds,
         "completed": COMPLETED_KEPT,
         "failed": FAILED_KEPT_DAYS,
     }
@@ -300,8 +300,8 @@ def _node_sentinel_options(
     sentinels: Sentinels, login: Login, credentials: dict[str, str]
 ) -> dict[str, str]:
     """Return the ioredis Sentinel options, with JavaScript source as values."""
-    listed = "".join(f"    {_node_endpoint(node)},\n" for node in sentinels.addresses)
-    options = {"sentinels": f"[\n{listed}  ]", "name": _js_string(sentinels.master_name)}
+    address_lines = "".join(f"    {_node_endpoint(node)},\n" for node in sentinels.addresses)
+    options = {"sentinels": f"[\n{address_lines}  ]", "name": _js_string(sentinels.master_name)}
     if not login.open_sentinels:
         options |= {f"sentinel{name.title()}": value for name, value in credentials.items()}
     if login.address.tls:
@@ -325,7 +325,7 @@ def python(login: Login) -> str:
     limits = {
         "retry": RETRY_SECONDS,
         "connect": CONNECT_SECONDS,
-        "silent": login.silent_seconds,
+        "silent": login.socket_timeout_seconds,
         "completed": COMPLETED_KEPT,
         "failed": FAILED_KEPT_DAYS,
     }
@@ -393,7 +393,7 @@ def _python_tls(tls: Tls | None) -> dict[str, str]:
 
 def _sentinels_in_python(sentinels: Sentinels, login: Login) -> str:
     """Return the Python code that creates a Sentinel client, up to the connection options."""
-    listed = "".join(
+    address_lines = "".join(
         f"        ({_py_string(node.host)}, {node.port}),\n" for node in sentinels.addresses
     )
     settings = {} if login.open_sentinels else _python_credentials(login)
@@ -401,7 +401,7 @@ def _sentinels_in_python(sentinels: Sentinels, login: Login) -> str:
     options = ", ".join(f'"{name}": {value}' for name, value in settings.items())
     return f"""\
     sentinels = [
-{listed}    ]
+{address_lines}    ]
     settings = {{{options}}}
     return Sentinel(sentinels, sentinel_kwargs=settings).master_for(
         {_py_string(sentinels.master_name)},

@@ -38,7 +38,7 @@ class Coverage(Struct, frozen=True):
         return not self.gaps
 
     @property
-    def lacks_nodes(self) -> bool:
+    def has_missing_nodes(self) -> bool:
         """Whether a node was unreachable, so that a longer search would not have helped."""
         return self.nodes_searched < self.nodes or self.has_unlisted_nodes
 
@@ -65,7 +65,7 @@ class Coverage(Struct, frozen=True):
         nodes = f" on {self.nodes} masters" if self.nodes > 1 else ""
         return f"all {self.keys:,} keys{databases}{nodes} were searched"
 
-    def values(self) -> dict[str, object]:
+    def to_dict(self) -> dict[str, object]:
         """Return the field `coverage` of JSON output."""
         return {
             "complete": self.is_complete,

@@ -30,7 +30,7 @@ class Event(Struct, frozen=True, gc=False):
         return int(self.id.partition("-")[0])
 
     @property
-    def is_cut(self) -> bool:
+    def is_truncated(self) -> bool:
         """Whether the event's values were truncated because they were too large to send."""
         return b"sturdis:cut" in self.fields
 
@@ -38,7 +38,7 @@ class Event(Struct, frozen=True, gc=False):
     def detail(self) -> bytes:
         """The return value, the reason of the failure, or when a delayed job is due."""
         fields = self.fields
-        if self.is_cut and b"returnvalue" in fields:
+        if self.is_truncated and b"returnvalue" in fields:
             return b"null"  # a worker could not parse the start of a JSON text
         return (
             fields.get(b"returnvalue") or fields.get(b"failedReason") or fields.get(b"delay", b"")

@@ -40,7 +40,7 @@ class Expectation(Struct, frozen=True):
     is_drained_on_purpose: bool = False
 
     @property
-    def accepted_wait(self) -> float | None:
+    def allowed_wait(self) -> float | None:
         """Seconds that a job may wait without a finding; None if the user set no limit."""
         if self.max_wait is not None or self.workers == "always":
             return self.max_wait
@@ -56,11 +56,11 @@ class Statement(Struct, frozen=True):
     value: str
     job_name: str = ANY_NAME
 
-    def is_about(self, queue: Queue) -> bool:
+    def matches_queue(self, queue: Queue) -> bool:
         """Return whether the rule's pattern matches this queue."""
         return Rule("*", self.queue).matches([self.key], queue.name, queue.prefix)
 
-    def added_to(self, expected: Expectation) -> Expectation:
+    def apply_to(self, expected: Expectation) -> Expectation:
         """Return `expected` with this rule applied. Unknown keys are ignored."""
         match self.key:
             case "maxWait":
@@ -82,31 +82,31 @@ class Expectations(Struct, frozen=True):
 
     statements: Sequence[Statement] = ()
 
-    def of(self, queue: Queue) -> Expectation:
+    def for_queue(self, queue: Queue) -> Expectation:
         """Return the combined rules for a queue."""
         expected = Expectation()
-        for statement in self.statements:
-            if statement.is_about(queue):
-                expected = statement.added_to(expected)
+        for rule in self.statements:
+            if rule.matches_queue(queue):
+                expected = rule.apply_to(expected)
         return expected
 
-    def excuses(self, accident: str, queue: Queue) -> bool:
+    def allows_deletion(self, accident: str, queue: Queue) -> bool:
         """Return whether a kind of bulk deletion, such as `drain`, is allowed for a queue."""
-        return accident in EMPTYING and self.of(queue).is_drained_on_purpose
+        return accident in EMPTYING and self.for_queue(queue).is_drained_on_purpose
 
-    def unknown_keys(self) -> Iterator[str]:
+    def check_unknown_keys(self) -> Iterator[str]:
         """Yield a warning for each unknown key."""
-        for key in dict.fromkeys(statement.key for statement in self.statements):
+        for key in dict.fromkeys(rule.key for rule in self.statements):
             if key not in KEYS:
                 hint = _did_you_mean(key, KEYS) or f". Valid keys: {', '.join(KEYS)}"
                 yield f'ignoring the unknown per-queue rule "{printable(key)}"{hint}'
 
-    def unknown_queues(self, queues: Collection[Queue]) -> Iterator[str]:
+    def check_unknown_queues(self, queues: Collection[Queue]) -> Iterator[str]:
         """Yield a warning for each queue pattern that matches none of `queues`."""
         names = sorted({name for queue in queues for name in (queue.name, queue.base)})
-        by_queue = {statement.queue: statement for statement in self.statements}
-        for name, statement in by_queue.items():
-            if not any(map(statement.is_about, queues)):
+        by_queue = {rule.queue: rule for rule in self.statements}
+        for name, rule in by_queue.items():
+            if not any(map(rule.matches_queue, queues)):
                 hint = _did_you_mean(name, names)
                 yield (
                     f'a per-queue rule refers to the queue "{printable(name)}", which does not '
@@ -115,8 +115,8 @@ class Expectations(Struct, frozen=True):
 
 
 def _did_you_mean(word: str, words: Collection[str]) -> str:
-    close = closest(word, words)
-    return f'. Did you mean "{printable(close)}"?' if close else ""
+    suggestion = closest(word, words)
+    return f'. Did you mean "{printable(suggestion)}"?' if suggestion else ""
 
 
 def _statement(text: str) -> Statement:

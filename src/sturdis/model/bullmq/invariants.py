@@ -51,7 +51,7 @@ class JobFields(NamedTuple):
     """Written by `queues repair`, so that a second repair sees the job as changed."""
 
     @property
-    def stamp(self) -> bytes:
+    def fingerprint(self) -> bytes:
         """A fingerprint of the job: all values joined, in the same way as in fix.lua."""
         return b"|".join(value or b"" for value in self)
 
@@ -115,12 +115,12 @@ def is_counted(job_id: bytes, counter: int) -> bool:
 def is_own_id(job_id: bytes, options: bytes) -> bool:
     """Return whether an id fits a job's options: it is their `jobId`, or else auto-generated."""
     try:
-        chosen = json.decode(options, type=dict[str, object]).get("jobId")
+        custom_id = json.decode(options, type=dict[str, object]).get("jobId")
     except (DecodeError, UnicodeDecodeError):
         return False
-    if chosen is None:
+    if custom_id is None:
         return is_counted(job_id, 10**ID_DIGITS) or bool(_ID_IN_FLOW.fullmatch(job_id))
-    return str(chosen).encode() == job_id
+    return str(custom_id).encode() == job_id
 
 
 def is_error_about(job_id: bytes, reason: bytes) -> bool:

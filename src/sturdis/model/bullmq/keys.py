@@ -39,7 +39,7 @@ class Numbers(NamedTuple):
     """The highest ID outside the counter's range, which is either custom or corrupt."""
 
     @classmethod
-    def of(cls, ids: Iterable[bytes]) -> "Numbers":
+    def from_ids(cls, ids: Iterable[bytes]) -> "Numbers":
         """Find the highest numeric ids among `ids`."""
         numbers = [int(job) for job in ids if job.isdigit() and len(job) <= LONGEST_ID]
         bound = 10**ID_DIGITS

@@ -43,8 +43,8 @@ def classify(suffix: bytes) -> KeyKind:
 
     It may be the hash of a job, or of a scheduler named `x:failed`; see also `as_job_key`.
     """
-    if known := QUEUE_KEYS.get(suffix):
-        return known
+    if kind := QUEUE_KEYS.get(suffix):
+        return kind
     first, colon, rest = suffix.partition(b":")
     if not colon:
         return KeyKind(Role.JOB, "hash", suffix)
@@ -102,9 +102,9 @@ def next_job_ids(scheduler: bytes, due_ms: int) -> Iterator[bytes]:
     """
     yield b"repeat:%s:%d" % (scheduler, due_ms)
     fields = scheduler.split(b":")
-    for words in (fields[:-3], fields[:-2]):  # Bull has no `tz` before an interval
-        for split in range(1, len(words)):  # both name and jobId may contain colons
-            stem = b":".join(words[:split]) + b":".join(words[split:])
+    for parts in (fields[:-3], fields[:-2]):  # Bull has no `tz` before an interval
+        for split in range(1, len(parts)):  # both name and jobId may contain colons
+            stem = b":".join(parts[:split]) + b":".join(parts[split:])
             for separator in (b"", b":"):  # BullMQ, Bull
                 yield b"repeat:%s:%d" % (_md5(stem + separator + _md5(scheduler)), due_ms)
 

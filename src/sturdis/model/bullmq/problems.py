@@ -453,7 +453,7 @@ class Problem(Struct, frozen=True):
         return DESCRIPTIONS[self.kind].effect
 
     @property
-    def cure(self) -> tuple[Cure, ...]:
+    def fixes(self) -> tuple[Cure, ...]:
         """The suggested fixes, with queue names and job ids filled in."""
         values = {
             "{queue}": [queue_argument(self.queue)],
@@ -461,13 +461,13 @@ class Problem(Struct, frozen=True):
             "{id}": literally([self.first or next(iter(self.examples), "")]),
             "{children}": literally(self.children),
         }
-        cures = []
+        fixes = []
         for command, note in DESCRIPTIONS[self.kind].cures:
-            words = ["queues"] if command else []
+            args = ["queues"] if command else []
             for word in command.split():
-                words += values.get(word, [word])
-            cures.append(Cure(tuple(words), note.format(prefix=self.queue.prefix)))
-        return tuple(cures)
+                args += values.get(word, [word])
+            fixes.append(Cure(tuple(args), note.format(prefix=self.queue.prefix)))
+        return tuple(fixes)
 
 
 def queue_argument(queue: Queue) -> str:

@@ -79,7 +79,7 @@ class Queue(Struct, frozen=True):
         return *node_names, self.base
 
     @property
-    def short(self) -> str:
+    def short_name(self) -> str:
         """The name for display, without the default prefix `bull`. `named` parses it back."""
         rest = str(self).removeprefix("bull:")
         return str(self) if ":" in rest else rest
@@ -94,7 +94,7 @@ class Queue(Struct, frozen=True):
             return to_bytes(f"{self.prefix}:{self.name}:") + part
         return f"{self.base}:{part}"
 
-    def counting(self) -> tuple[Command, ...]:
+    def build_count_commands(self) -> tuple[Command, ...]:
         """Return the commands that count its jobs by state; `counted` parses the replies."""
         return (
             *((state.count, self.key(state.part)) for state in STATES),
@@ -149,7 +149,7 @@ class QueueSnapshot(_KeywordFields, frozen=True):
         return dialects.major_of(self.release)
 
     @property
-    def is_of_bull(self) -> bool:
+    def is_bull(self) -> bool:
         """Whether the queue was created by Bull 3 or 4, which have no event stream."""
         return not (self.has_settings or self.events)
 
@@ -334,7 +334,7 @@ def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
         ("ZRANGE", key("prioritized"), 0, 0),
         ("GET", key("id")),
         ("XLEN", key("events")),
-        *queue.counting(),
+        *queue.build_count_commands(),
     )
 
 
@@ -343,8 +343,8 @@ def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
     meta, bull_pause, limited, due, first, counter, events, *rest = replies
     version, limit, paused, pause = meta if isinstance(meta, tuple) else (None,) * 4
     has_settings = limit is not None or text(version).startswith("bullmq")
-    has_jobs_of_bull = count(counter) > 0 and not (has_settings or count(events))
-    counts, next_waiting = counted(rest, has_markers=not has_jobs_of_bull)
+    has_bull_jobs = count(counter) > 0 and not (has_settings or count(events))
+    counts, next_waiting = counted(rest, has_markers=not has_bull_jobs)
     paused_by_bull = isinstance(bull_pause, bytes)
     is_paused = paused is not None or paused_by_bull
     note = pause if is_paused and isinstance(pause, bytes) else b""

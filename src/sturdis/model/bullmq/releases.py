@@ -136,14 +136,12 @@ def defects(release: str, *, by_sentinels: bool = True) -> tuple[Defect, ...]:
         release: The version; one that cannot be parsed has no known defects.
         by_sentinels: Whether clients may find the server through Sentinels.
     """
-    return tuple(
-        defect for defect in _of(release, DEFECTS) if by_sentinels or not defect.by_sentinels
-    )
+    return tuple(bug for bug in _of(release, DEFECTS) if by_sentinels or not bug.by_sentinels)
 
 
 def with_symptom(release: str, symptom: Symptom) -> tuple[Defect, ...]:
     """Return the known bugs in a BullMQ version that cause a symptom."""
-    return tuple(defect for defect in _of(release, OF_BULLMQ) if defect.symptom is symptom)
+    return tuple(bug for bug in _of(release, OF_BULLMQ) if bug.symptom is symptom)
 
 
 def heals_deduplication(release: str) -> bool:
@@ -151,6 +149,6 @@ def heals_deduplication(release: str) -> bool:
     return is_at_least(release, HEALS_DEDUPLICATION)
 
 
-def _of(release: str, known: Sequence[Defect]) -> list[Defect]:
+def _of(release: str, bugs: Sequence[Defect]) -> list[Defect]:
     version = version_of(release)
-    return [defect for defect in known if version and defect.first <= version < defect.fixed]
+    return [bug for bug in bugs if version and bug.first <= version < bug.fixed]

@@ -60,15 +60,15 @@ class Scheduler(NamedTuple):
     """Whether the events show that a worker fetched the current job, or None if unknown."""
 
     @classmethod
-    def of(
+    def from_hash(
         cls, member: bytes, due_ms: int, stored: Mapping[bytes, bytes], release: str = ""
     ) -> "Scheduler":
         """Return a scheduler from its hash, or from its legacy name `name:id:end:tz:pattern`."""
         if not stored and (legacy := _LEGACY_EVERY.fullmatch(member) or _LEGACY.fullmatch(member)):
-            named = legacy.groupdict(b"")
+            groups = legacy.groupdict(b"")
             stored = {
-                b"name": named["name"], b"endDate": named["end"], b"every": named["every"],
-                b"tz": named.get("tz", b""), b"pattern": named.get("cron", b""),
+                b"name": groups["name"], b"endDate": groups["end"], b"every": groups["every"],
+                b"tz": groups.get("tz", b""), b"pattern": groups.get("cron", b""),
             }  # fmt: skip
         numbers = (stored.get(name, b"") for name in (b"every", b"endDate", b"limit", b"ic"))
         every, end_ms, limit, count = (int(raw[:18]) if raw.isdigit() else 0 for raw in numbers)
@@ -106,7 +106,7 @@ class ScheduledJob(NamedTuple):
     options: bytes = b""
     data: bytes = b""
 
-    def added_again(self) -> "ScheduledJob":
+    def as_unfinished(self) -> "ScheduledJob":
         """Return the job marked as unfinished, for when it is listed in an unfinished state.
 
         An upsert reuses the hash of a finished job that was promoted, with its `finishedOn`.
@@ -151,13 +151,13 @@ def duplicates(
         for name, scheduler in same_work:
             schedule = scheduler.pattern, scheduler.every, scheduler.tz
             by_schedule.setdefault(schedule, defaultdict(list))[name].append(scheduler)
-        schedules_of = Counter(name for by_id in by_schedule.values() for name in by_id)
+        schedule_counts = Counter(name for by_id in by_schedule.values() for name in by_id)
         for by_id in by_schedule.values():
             # A repeatable without an id beside a single scheduler is left from an upgrade.
             is_leftover = b"" in by_id and len(by_id.keys() - {b""}) == 1
             random_ids = {name for name in by_id if _RANDOM.search(name)}
             for name, group in by_id.items():
-                has_other_schedule = schedules_of[name] > 1 if name else len(by_schedule) > 1
+                has_other_schedule = schedule_counts[name] > 1 if name else len(by_schedule) > 1
                 if len(group) > 1 or is_leftover:
                     yield from ((duplicate, Kind.SCHEDULER_DUPLICATE) for duplicate in group)
                 elif name in random_ids and len(random_ids) > 1:
@@ -169,14 +169,14 @@ def duplicates(
 def _chosen_id(scheduler: Scheduler, job: ScheduledJob) -> bytes:
     """Return the application's custom ID with timestamps masked, or empty bytes if none."""
     if scheduler.has_template:
-        chosen = scheduler.id
-    elif given := _repeat_options(job.options).get("jobId"):
-        chosen = str(given).encode(errors="replace")
+        custom_id = scheduler.id
+    elif job_id := _repeat_options(job.options).get("jobId"):
+        custom_id = str(job_id).encode(errors="replace")
     elif legacy := _LEGACY_EVERY.fullmatch(scheduler.id) or _LEGACY.fullmatch(scheduler.id):
-        chosen = legacy["id"]
+        custom_id = legacy["id"]
     else:
-        chosen = b""
-    return _TIME.sub(b"TIME", chosen)
+        custom_id = b""
+    return _TIME.sub(b"TIME", custom_id)
 
 
 def time_of(job_id: bytes) -> int:
@@ -212,8 +212,8 @@ def template_job(
     scheduler: Scheduler, stored: Mapping[bytes, bytes], release: str
 ) -> dict[bytes, bytes]:
     """Build a job's name, data and options from a scheduler's hash; empty if that is incomplete."""
-    is_whole = scheduler.runs or b"data" in stored or _version(release) >= STORES_TEMPLATES
-    if not (scheduler.has_template and is_whole and (scheduler.every or scheduler.pattern)):
+    is_complete = scheduler.runs or b"data" in stored or _version(release) >= STORES_TEMPLATES
+    if not (scheduler.has_template and is_complete and (scheduler.every or scheduler.pattern)):
         return {}
     try:
         options = json.decode(stored.get(b"opts", b"{}"), type=dict[str, Any])

@@ -21,10 +21,10 @@ def nearest(wanted: Queue, existing: Iterable[Queue]) -> Queue | None:
     return best if best and rank(best)[0] >= LEAST_SIMILARITY else None
 
 
-def _similar(wanted: str, candidate: str) -> float:
+def _similar(requested: str, candidate: str) -> float:
     """Return a similarity up to 1; case and the braces of a hash tag count for almost nothing."""
-    first, second = (name.casefold().strip("{}") for name in (wanted, candidate))
-    return 1.0 if wanted == candidate else 0.99 * SequenceMatcher(None, first, second).ratio()
+    first, second = (name.casefold().strip("{}") for name in (requested, candidate))
+    return 1.0 if requested == candidate else 0.99 * SequenceMatcher(None, first, second).ratio()
 
 
 def question(queue: Queue) -> str:

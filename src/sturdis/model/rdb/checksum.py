@@ -133,16 +133,16 @@ def verify(data: Data, *, by_records: bool = False) -> Verdict:
 def _wrong_header(data: Data, format_: servers.Format) -> Verdict | None:
     """Return a verdict if the checksum shows that the header's version is damaged; else None."""
     for end in possible_ends(data):
-        has_room = end > records.HEADER_BYTES + CHECKSUM_BYTES
-        if not has_room or data[end - CHECKSUM_BYTES - 1] != records.EOF:
+        is_long_enough = end > records.HEADER_BYTES + CHECKSUM_BYTES
+        if not is_long_enough or data[end - CHECKSUM_BYTES - 1] != records.EOF:
             continue
         if not any(data[end - CHECKSUM_BYTES : end]):
             continue
         with memoryview(data) as view, view[records.HEADER_BYTES : end] as body:
-            for written in layouts.with_checksums():
-                if crc64(body, crc64(str(written).encode())) == 0:
-                    problem = f"the header says {format_}, but the checksum matches {written}"
-                    return Verdict(written, Checksum.WRONG, end, problem)
+            for candidate in layouts.with_checksums():
+                if crc64(body, crc64(str(candidate).encode())) == 0:
+                    problem = f"the header says {format_}, but the checksum matches {candidate}"
+                    return Verdict(candidate, Checksum.WRONG, end, problem)
     return None
 
 

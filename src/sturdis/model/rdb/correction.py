@@ -117,15 +117,15 @@ def _short_errors(remainder: int, size: int) -> Iterator[tuple[int, int]]:
         last = len(window) - _OVERLAP + len(_ZEROS) - 1
         zeros = window.find(_ZEROS, 0, last)
         while zeros >= 0:
-            at = zeros + len(_ZEROS)
-            while not window[at]:  # 64 zeros in a row would mean that D is 0
-                at += 1
-            bits = int.from_bytes(window[at : at + 9], "little")
+            offset = zeros + len(_ZEROS)
+            while not window[offset]:  # 64 zeros in a row would mean that D is 0
+                offset += 1
+            bits = int.from_bytes(window[offset : offset + 9], "little")
             first = (bits & -bits).bit_length() - 1
             error = _polynomial(bits >> first)
             if error < 1 << 8 * WIDTH:
-                yield start + 8 * at + first - _DEGREE, error
-            zeros = window.find(_ZEROS, at, last)
+                yield start + 8 * offset + first - _DEGREE, error
+            zeros = window.find(_ZEROS, offset, last)
         start += 8 * (len(window) - _OVERLAP)
         if start >= size + _DEGREE:
             return

@@ -35,11 +35,11 @@ def holds_zeros(data: Data, record: Record) -> bool:
     Servers compress strings: no value has 512 zeros in a row, unless `rdbcompression` is off. Then
     bitmaps have many, but anywhere.
     """
-    at = record.start
-    while at < record.end and (start := data.find(bytes(SECTOR), at, record.end)) >= 0:
+    offset = record.start
+    while offset < record.end and (start := data.find(bytes(SECTOR), offset, record.end)) >= 0:
         non_zero = _NOT_ZERO.search(data, start, record.end)
-        at = non_zero.start() if non_zero else record.end
-        if -start % SECTOR <= _ZEROED and (non_zero is None or at % SECTOR <= _ZEROED):
+        offset = non_zero.start() if non_zero else record.end
+        if -start % SECTOR <= _ZEROED and (non_zero is None or offset % SECTOR <= _ZEROED):
             return True
     return False
 

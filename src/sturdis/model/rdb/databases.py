@@ -27,10 +27,10 @@ class Run:
 
 def keys(data: Data, run: Run) -> Iterator[Record]:
     """Yield the records of a run that hold keys."""
-    reader, at = records.Reader(data), run.start
-    while at < run.end:
-        record = reader.read(at)
-        at = record.end
+    reader, offset = records.Reader(data), run.start
+    while offset < run.end:
+        record = reader.read(offset)
+        offset = record.end
         if record.key is not None:
             yield record
 
@@ -97,7 +97,7 @@ class Database:
         self._is_selected = certain
         self._runs: list[_OpenRun] = []
         self._first_after_gap: int | None = None
-        self._first_doubtful: int | None = None
+        self._first_uncertain: int | None = None
         """Index of the first run that may belong to a later database."""
 
     def add(self, record: Record) -> None:
@@ -124,24 +124,24 @@ class Database:
         if self._first_after_gap is None:
             self._first_after_gap = len(self._runs)
         may_end_here = self.keys + self.most_hidden_keys >= self.announced
-        if self._first_doubtful is None and may_end_here:
-            self._first_doubtful = len(self._runs)
+        if self._first_uncertain is None and may_end_here:
+            self._first_uncertain = len(self._runs)
 
-    def runs(self, following: int | None) -> Iterator[Run]:
+    def iter_runs(self, following: int | None) -> Iterator[Run]:
         """Yield the runs between the gaps. Those that may belong elsewhere are not `certain`.
 
         Args:
             following: The database that the next SELECTDB names, if there is one.
         """
-        first_doubtful = self._first_doubtful_run(following)
+        first_doubtful = self._find_first_uncertain_run(following)
         for index, run in enumerate(self._runs):
             if run.keys:
                 certain = first_doubtful is None or index < first_doubtful
                 yield Run(self.number, certain, run.start, run.end, run.keys, run.expiring)
 
-    def _first_doubtful_run(self, following: int | None) -> int | None:
+    def _find_first_uncertain_run(self, following: int | None) -> int | None:
         if self.is_out_of_order:
             return self._first_after_gap
         if following == self.number + 1:  # no database lies between the two
             return None
-        return self._first_doubtful if self._is_selected else self._first_after_gap
+        return self._first_uncertain if self._is_selected else self._first_after_gap

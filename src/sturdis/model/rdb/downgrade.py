@@ -85,13 +85,13 @@ def with_value(data: Data, record: Record, value: Value | None) -> bytes:
     return b"".join((usage, bytes((kind,)), encode_length(len(key)), key, content))
 
 
-def _after_usage(data: Data, at: int) -> int:
+def _after_usage(data: Data, offset: int) -> int:
     """Skip the expiry, idle time and frequency of a key, which Redis writes before its metadata."""
-    if data[at] == records.EXPIRY_MS:
-        at += 1 + _TIME_BYTES
-    if data[at] == records.IDLE:
-        at = length(data, at + 1)[1]
-    return at + 2 if data[at] == records.FREQUENCY else at
+    if data[offset] == records.EXPIRY_MS:
+        offset += 1 + _TIME_BYTES
+    if data[offset] == records.IDLE:
+        offset = length(data, offset + 1)[1]
+    return offset + 2 if data[offset] == records.FREQUENCY else offset
 
 
 def module_name(data: Data, at: int) -> str:
@@ -132,11 +132,11 @@ def as_dump(payload: bytes, value: Value | None = None) -> bytes:
 
     `value`, if given, replaces its content. A payload that it already reads is returned unchanged.
     """
-    written = _dump_format(payload)
-    if (readable := shared_format(written)) == written:
+    source_format = _dump_format(payload)
+    if (target_format := shared_format(source_format)) == source_format:
         return payload
     body = bytes((value.kind,)) + value.content if value else payload[:-_FOOTER_BYTES]
-    body += readable.version.to_bytes(2, "little")
+    body += target_format.version.to_bytes(2, "little")
     return body + checksum.crc64(body).to_bytes(CHECKSUM_BYTES, "little")
 
 
@@ -149,52 +149,55 @@ def _field_expiries(data: Data, record: Record) -> Iterator[tuple[bytes, int]]:
             if expiry:
                 yield field, expiry
         return
-    at, base = record.value, 0
+    offset, base = record.value, 0
     if record.kind == layouts.REDIS_HASH_WITH_TTLS:  # the earliest expiry is stored as 1
-        base, at = int.from_bytes(data[at : at + _TIME_BYTES], "little") - 1, at + _TIME_BYTES
-    count, at = length(data, at)
+        base, offset = (
+            int.from_bytes(data[offset : offset + _TIME_BYTES], "little") - 1,
+            offset + _TIME_BYTES,
+        )
+    count, offset = length(data, offset)
     for _ in range(count):
-        expiry, at = length(data, at)
-        field, at = string(data, at)
-        at = skip_string(data, at)
+        expiry, offset = length(data, offset)
+        field, offset = string(data, offset)
+        offset = skip_string(data, offset)
         if expiry:
             yield field, base + expiry
 
 
 def _stream(data: Data, record: Record) -> Value:
     """Return a stream without its idempotent producers, which follow the groups."""
-    at = layouts.skip_counted(data, record.value, [], each=2)
-    groups, at = length(data, layouts.skip_numbers(data, at, 8))
-    parts = [data[record.value : at]]
+    offset = layouts.skip_counted(data, record.value, [], each=2)
+    groups, offset = length(data, layouts.skip_numbers(data, offset, 8))
+    parts = [data[record.value : offset]]
     for _ in range(groups):
-        group, at = _group(data, at, layouts.STREAMS[record.kind])
+        group, offset = _group(data, offset, layouts.STREAMS[record.kind])
         parts.append(group)
-    producers, _end = length(data, layouts.skip_numbers(data, at, 2))
+    producers, _end = length(data, layouts.skip_numbers(data, offset, 2))
     return Value(_SHARED_STREAM, b"".join(parts), had_producers=producers > 0)
 
 
 def _group(data: Data, start: int, version: int) -> tuple[bytes, int]:
     """Return a consumer group in which every pending entry has an owner, and the offset after."""
     consumers_at = layouts.skip_to_consumers(data, start, [], version)
-    count, at = length(data, consumers_at)
+    count, offset = length(data, consumers_at)
     consumers: dict[bytes, tuple[bytes, bytes]] = {}
     for _ in range(count):
-        name, times_at = string(data, at)
-        owned, at = _entry_ids(data, times_at + 2 * _TIME_BYTES)
-        consumers[name] = data[times_at : times_at + 2 * _TIME_BYTES], owned
+        name, times_at = string(data, offset)
+        pending_ids, offset = _entry_ids(data, times_at + 2 * _TIME_BYTES)
+        consumers[name] = data[times_at : times_at + 2 * _TIME_BYTES], pending_ids
     if version >= layouts.WITH_NACKS:
-        released, at = _entry_ids(data, at)
-        if released:
-            times, owned = consumers.get(NOBODY, (bytes(2 * _TIME_BYTES), b""))
-            consumers[NOBODY] = times, owned + released
+        released_ids, offset = _entry_ids(data, offset)
+        if released_ids:
+            times, pending_ids = consumers.get(NOBODY, (bytes(2 * _TIME_BYTES), b""))
+            consumers[NOBODY] = times, pending_ids + released_ids
     parts = [data[start:consumers_at], encode_length(len(consumers))]
-    for name, (times, owned) in consumers.items():
-        entries = encode_length(len(owned) // _ENTRY_ID_BYTES)
-        parts += [encode_length(len(name)), name, times, entries, owned]
-    return b"".join(parts), at
+    for name, (times, pending_ids) in consumers.items():
+        entries = encode_length(len(pending_ids) // _ENTRY_ID_BYTES)
+        parts += [encode_length(len(name)), name, times, entries, pending_ids]
+    return b"".join(parts), offset
 
 
-def _entry_ids(data: Data, at: int) -> tuple[bytes, int]:
-    count, at = length(data, at)
-    end = at + _ENTRY_ID_BYTES * count
-    return data[at:end], end
+def _entry_ids(data: Data, offset: int) -> tuple[bytes, int]:
+    count, offset = length(data, offset)
+    end = offset + _ENTRY_ID_BYTES * count
+    return data[offset:end], end

@@ -46,23 +46,23 @@ def drop_duplicates(data: Data, runs: Sequence[Run]) -> tuple[list[Run], list[Ru
 
 def _superfluous(data: Data, runs: Sequence[Run], counts: Counter[int]) -> set[int]:
     """Return the offsets of the records to drop so that every key is unique."""
-    places: dict[int, list[tuple[bytes, int]]] = {}
-    superfluous: set[int] = set()
+    occurrences: dict[int, list[tuple[bytes, int]]] = {}
+    offsets_to_drop: set[int] = set()
     certain: set[int] = set()
     for run in sorted(runs, key=lambda run: not run.certain):
         for record in keys(data, run):
             key = _hash(run, record)
             if key in certain and not run.certain:
-                superfluous.add(record.start)
+                offsets_to_drop.add(record.start)
             elif counts[key] > 1:
                 content = data[record.start : record.end]
-                places.setdefault(key, []).append((content, record.start))
+                occurrences.setdefault(key, []).append((content, record.start))
                 if run.certain:
                     certain.add(key)
-    for records in places.values():
+    for records in occurrences.values():
         identical = len({content for content, _start in records}) == 1
-        superfluous.update(start for _content, start in records[identical:])
-    return superfluous
+        offsets_to_drop.update(start for _content, start in records[identical:])
+    return offsets_to_drop
 
 
 def _hash(run: Run, record: Record) -> int:

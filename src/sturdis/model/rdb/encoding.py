@@ -27,13 +27,13 @@ def length(data: Data, at: int) -> tuple[int, int]:
     if first < BITS_6:
         return first, at + 1
     if first < _BITS_14:
-        number, end, least = (first & 0x3F) << 8 | data[at + 1], at + 2, 1 << 6
+        number, end, minimum = (first & 0x3F) << 8 | data[at + 1], at + 2, 1 << 6
     elif first in {_BITS_32, _BITS_64}:
-        end, least = (at + 5, 1 << 14) if first == _BITS_32 else (at + 9, 1 << 32)
+        end, minimum = (at + 5, 1 << 14) if first == _BITS_32 else (at + 9, 1 << 32)
         number = int.from_bytes(data[at + 1 : end], "big")
     else:
         raise ValueError("invalid length")
-    if number < least:
+    if number < minimum:
         raise ValueError("invalid length")
     return number, end
 
@@ -71,7 +71,7 @@ def string(data: Data, at: int) -> tuple[bytes, int]:
         return b"%d" % int.from_bytes(data[at + 1 : end], "little", signed=True), end
     if first == _LZF:
         size, at = length(data, at + 1)
-        plain, at = length(data, at)
-        return lzf.decompress(data[at : at + size], plain), at + size
+        decompressed_size, at = length(data, at)
+        return lzf.decompress(data[at : at + size], decompressed_size), at + size
     size, at = length(data, at)
     return data[at : at + size], at + size

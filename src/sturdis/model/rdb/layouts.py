@@ -73,10 +73,10 @@ def value_types(format_: Format | None) -> dict[int, Skip]:
     return types | _VALKEY if format_ is None or format_.magic == "VALKEY" else types
 
 
-def _skip_one(data: Data, at: int, strings: list[int], *, before: int = 0) -> int:
+def _skip_one(data: Data, offset: int, strings: list[int], *, before: int = 0) -> int:
     """Skip one string that follows `before` other bytes."""
-    strings.append(at + before)
-    return skip_string(data, at + before)
+    strings.append(offset + before)
+    return skip_string(data, offset + before)
 
 
 def skip_counted(
@@ -112,13 +112,13 @@ def count_at(data: Data, at: int) -> tuple[int, int]:
     return count, at
 
 
-def _skip_text_scores(data: Data, at: int, strings: list[int]) -> int:
-    count, at = count_at(data, at)
+def _skip_text_scores(data: Data, offset: int, strings: list[int]) -> int:
+    count, offset = count_at(data, offset)
     for _ in range(count):
-        strings.append(at)
-        at = skip_string(data, at)
-        at += 1 + (data[at] if data[at] < _NOT_FINITE else 0)
-    return at
+        strings.append(offset)
+        offset = skip_string(data, offset)
+        offset += 1 + (data[offset] if data[offset] < _NOT_FINITE else 0)
+    return offset
 
 
 _NOT_FINITE = 253
@@ -155,36 +155,38 @@ def skip_module_fields(data: Data, at: int, strings: list[int]) -> int:
 
 
 _MODULE_FIELDS: Mapping[int, Callable[[Data, int], int]] = {
-    1: lambda data, at: length(data, at)[1],
-    2: lambda data, at: length(data, at)[1],
-    3: lambda _data, at: at + 4,
-    4: lambda _data, at: at + 8,
+    1: lambda data, offset: length(data, offset)[1],
+    2: lambda data, offset: length(data, offset)[1],
+    3: lambda _data, offset: offset + 4,
+    4: lambda _data, offset: offset + 8,
     5: skip_string,
 }
 """Signed and unsigned integers, floats, doubles, strings."""
 
 
-def _skip_stream(data: Data, at: int, strings: list[int], *, version: int) -> int:
+def _skip_stream(data: Data, offset: int, strings: list[int], *, version: int) -> int:
     """Skip a stream: its nodes and counters, its groups, and its idempotent producers."""
-    at = skip_counted(data, at, strings, each=2)
-    at = skip_numbers(data, at, 3 if version == 1 else 8)
-    groups, at = count_at(data, at)
+    offset = skip_counted(data, offset, strings, each=2)
+    offset = skip_numbers(data, offset, 3 if version == 1 else 8)
+    groups, offset = count_at(data, offset)
     for _ in range(groups):
-        at = _skip_group(data, at, strings, version)
-    return _skip_producers(data, at) if version >= _WITH_PRODUCERS else at
+        offset = _skip_group(data, offset, strings, version)
+    return _skip_producers(data, offset) if version >= _WITH_PRODUCERS else offset
 
 
 _WITH_ACTIVE_TIME, _WITH_PRODUCERS, WITH_NACKS = 3, 4, 5
 _ENTRY_ID_BYTES, _TIME_BYTES = 16, 8
 
 
-def _skip_group(data: Data, at: int, strings: list[int], version: int) -> int:
+def _skip_group(data: Data, offset: int, strings: list[int], version: int) -> int:
     """Skip a consumer group: pending entries, consumers, and the entries that XNACK released."""
-    consumers, at = count_at(data, skip_to_consumers(data, at, strings, version))
+    consumers, offset = count_at(data, skip_to_consumers(data, offset, strings, version))
     for _ in range(consumers):
-        at = _skip_one(data, at, strings) + _TIME_BYTES * (1 + (version >= _WITH_ACTIVE_TIME))
-        at = _skip_entry_ids(data, at)
-    return _skip_entry_ids(data, at) if version >= WITH_NACKS else at
+        offset = _skip_one(data, offset, strings) + _TIME_BYTES * (
+            1 + (version >= _WITH_ACTIVE_TIME)
+        )
+        offset = _skip_entry_ids(data, offset)
+    return _skip_entry_ids(data, offset) if version >= WITH_NACKS else offset
 
 
 def skip_to_consumers(data: Data, at: int, strings: list[int], version: int) -> int:
@@ -196,22 +198,22 @@ def skip_to_consumers(data: Data, at: int, strings: list[int], version: int) -> 
     return at
 
 
-def _skip_entry_ids(data: Data, at: int) -> int:
-    count, at = count_at(data, at)
-    return at + _ENTRY_ID_BYTES * count
+def _skip_entry_ids(data: Data, offset: int) -> int:
+    count, offset = count_at(data, offset)
+    return offset + _ENTRY_ID_BYTES * count
 
 
-def _skip_producers(data: Data, at: int) -> int:
+def _skip_producers(data: Data, offset: int) -> int:
     """Skip the state of XADD IDMP: two limits, each producer's message ids, and two counters.
 
     The ids are not among the strings of the value: those of IDMPAUTO are binary digests.
     """
-    producers, at = count_at(data, skip_numbers(data, at, 2))
+    producers, offset = count_at(data, skip_numbers(data, offset, 2))
     for _ in range(producers):
-        messages, at = count_at(data, skip_string(data, at))
+        messages, offset = count_at(data, skip_string(data, offset))
         for _ in range(messages):
-            at = skip_numbers(data, skip_string(data, at), 2)
-    return skip_numbers(data, at, 2)
+            offset = skip_numbers(data, skip_string(data, offset), 2)
+    return skip_numbers(data, offset, 2)
 
 
 def skip_numbers(data: Data, at: int, count: int) -> int:
@@ -221,22 +223,22 @@ def skip_numbers(data: Data, at: int, count: int) -> int:
     return at
 
 
-def _skip_array(data: Data, at: int, strings: list[int]) -> int:
+def _skip_array(data: Data, offset: int, strings: list[int]) -> int:
     """Skip an array: its cursor if it has one, then the index, tag and value of each element."""
-    count, at = count_at(data, at)
-    has_cursor, at = length(data, at)
+    count, offset = count_at(data, offset)
+    has_cursor, offset = length(data, offset)
     if not count or has_cursor > 1:
         raise ValueError("invalid array")
-    at = skip_numbers(data, at, has_cursor)
+    offset = skip_numbers(data, offset, has_cursor)
     for _ in range(count):
-        tag, at = length(data, length(data, at)[1])
+        tag, offset = length(data, length(data, offset)[1])
         if tag in _ARRAY_STRINGS:
-            at = _skip_one(data, at, strings)
+            offset = _skip_one(data, offset, strings)
         elif tag in _ARRAY_NUMBERS:
-            at += 8
+            offset += 8
         else:
             raise ValueError("invalid array element")
-    return at
+    return offset
 
 
 _ARRAY_STRINGS, _ARRAY_NUMBERS = (0, 3), (1, 2)
@@ -259,13 +261,13 @@ _SHARED: dict[int, Skip] = {
 _REDIS: dict[int, Skip] = {
     22: partial(skip_counted, each=2, numbered=True),  # 22 and 23: release candidates of 7.4
     23: _skip_one,
-    REDIS_HASH_WITH_TTLS: lambda data, at, strings: skip_counted(
-        data, at + _TIME_BYTES, strings, each=2, numbered=True
+    REDIS_HASH_WITH_TTLS: lambda data, offset, strings: skip_counted(
+        data, offset + _TIME_BYTES, strings, each=2, numbered=True
     ),
     25: partial(_skip_one, before=_TIME_BYTES),
     **{kind: partial(_skip_stream, version=STREAMS[kind]) for kind in (26, 27)},
     ARRAY: _skip_array,
-    GCRA: lambda data, at, _strings: length(data, at)[1],
+    GCRA: lambda data, offset, _strings: length(data, offset)[1],
 }
 
 _VALKEY: dict[int, Skip] = {VALKEY_HASH_WITH_TTLS: partial(skip_counted, each=2, after=8)}

@@ -26,7 +26,7 @@ class Lookalikes:
 
     def __init__(self, data: Data) -> None:
         self._data = data
-        self._beside_gaps: list[array[int]] = []
+        self._series_near_gaps: list[array[int]] = []
         """The offsets of each series of records between a gap and a certain key."""
         self._after_hashes: list[array[int]] = []
         """The series that follow hashes with field expiry, whose field count may be damaged."""
@@ -36,9 +36,9 @@ class Lookalikes:
         """Record a gap, which may end inside a hash."""
         # A hash that ends too early leaves fields behind. The first unreadable one starts a gap.
         if self._after_hashes and self._open_series is self._after_hashes[-1]:
-            self._beside_gaps.append(self._after_hashes.pop())
+            self._series_near_gaps.append(self._after_hashes.pop())
         self._open_series = array("q")
-        self._beside_gaps.append(self._open_series)
+        self._series_near_gaps.append(self._open_series)
 
     def add(self, record: Record) -> None:
         """Add the record of a key."""
@@ -50,7 +50,7 @@ class Lookalikes:
         else:
             self._open_series = None
 
-    def offsets(self, database: Database, *, is_complete: bool) -> set[int]:
+    def find_suspect_offsets(self, database: Database, *, is_complete: bool) -> set[int]:
         """Return the offsets of the records that must be dropped.
 
         Args:
@@ -60,16 +60,18 @@ class Lookalikes:
         # Each false key makes the database one larger than announced, unless a gap hides a real
         # key instead. Fields come first in a series, so this limits how much of it is in doubt.
         surplus = database.keys - database.announced
-        most_fields: int | None = surplus + database.most_hidden_keys
+        max_fields: int | None = surplus + database.most_hidden_keys
         if not (is_complete and database.announced) or surplus < -database.most_hidden_keys:
-            most_fields = None
-        doubtful = {start for series in self._beside_gaps for start in series[:most_fields]}
+            max_fields = None
+        suspect_offsets = {
+            start for series in self._series_near_gaps for start in series[:max_fields]
+        }
 
         # If there are still too many keys, a hash may have ended too early without causing a gap.
-        if database.announced and surplus > len(doubtful):
+        if database.announced and surplus > len(suspect_offsets):
             for series in self._after_hashes:
-                doubtful.update(series[:most_fields])
-        return doubtful
+                suspect_offsets.update(series[:max_fields])
+        return suspect_offsets
 
 
 def may_be_field(data: Data, record: Record) -> bool:

@@ -17,23 +17,23 @@ def decompress(data: bytes, size: int) -> bytes:
         ValueError: The data is damaged, or decompresses to another size.
     """
     output = bytearray()
-    at, end = 0, len(data)
+    offset, end = 0, len(data)
     try:
-        while at < end:
-            control = data[at]
-            at += 1
+        while offset < end:
+            control = data[offset]
+            offset += 1
             if control < _LITERAL:
-                stop = at + control + 1
-                output += data[at:stop]
-                at = stop
+                stop = offset + control + 1
+                output += data[offset:stop]
+                offset = stop
                 continue
             length = control >> 5
             if length == _LONG:
-                length += data[at]
-                at += 1
+                length += data[offset]
+                offset += 1
             length += 2
-            distance = ((control & 0x1F) << 8 | data[at]) + 1
-            at += 1
+            distance = ((control & 0x1F) << 8 | data[offset]) + 1
+            offset += 1
             start = len(output) - distance
             if start < 0:
                 raise ValueError("damaged LZF data: invalid back reference")
@@ -43,6 +43,6 @@ def decompress(data: bytes, size: int) -> bytes:
                 output += (output[start:] * (length // distance + 1))[:length]
     except IndexError:
         raise ValueError("damaged LZF data: unexpected end of input") from None
-    if at != end or len(output) != size:
+    if offset != end or len(output) != size:
         raise ValueError("damaged LZF data: size mismatch")
     return bytes(output)

@@ -39,11 +39,15 @@ def by_records(data: Data, unknown: Sequence[UnknownTypeError], *, has_checksum:
         unknown: Where records of unknown types may begin.
         has_checksum: Whether the file has a checksum, which is wrong then.
     """
-    weak = [error for error in unknown if _is_opcode_or_encoded_key(data, error.type_at)]
-    times = Counter(data[error.type_at] for error in weak)
-    counted = {error.start for error in weak if not has_checksum or times[data[error.type_at]] > 1}
+    weak_candidates = [error for error in unknown if _is_opcode_or_encoded_key(data, error.type_at)]
+    type_counts = Counter(data[error.type_at] for error in weak_candidates)
+    confirmed_offsets = {
+        error.start
+        for error in weak_candidates
+        if not has_checksum or type_counts[data[error.type_at]] > 1
+    }
     for error in unknown:
-        if error.start in counted or has_text_key(data, error.type_at):
+        if error.start in confirmed_offsets or has_text_key(data, error.type_at):
             return describe(error)
     return ""
 

@@ -25,7 +25,9 @@ def intset(data: bytes) -> list[bytes]:
     if width not in _INTSET_WIDTHS or int.from_bytes(data[4:8], "little") * width != size:
         raise ValueError("damaged intset: size mismatch")
     offsets = range(_INTSET_HEADER, len(data), width)
-    members = [int.from_bytes(data[at : at + width], "little", signed=True) for at in offsets]
+    members = [
+        int.from_bytes(data[offset : offset + width], "little", signed=True) for offset in offsets
+    ]
     if any(member >= following for member, following in pairwise(members)):
         raise ValueError("damaged intset: members are out of order")
     return [b"%d" % member for member in members]
@@ -38,58 +40,58 @@ def listpack(data: bytes) -> list[bytes]:
         ValueError: It is damaged.
     """
     _require_frame(data, _LISTPACK_HEADER, "listpack")
-    entries, at, end = [], _LISTPACK_HEADER, len(data) - 1
-    while at < end:
-        start, first = at, data[at]
+    entries, offset, end = [], _LISTPACK_HEADER, len(data) - 1
+    while offset < end:
+        start, first = offset, data[offset]
         if first < 0x80:  # noqa: PLR2004  7-bit integer
-            entry, at = b"%d" % first, at + 1
+            entry, offset = b"%d" % first, offset + 1
         elif first < 0xC0:  # noqa: PLR2004  string with a 6-bit length
-            at += 1 + (first & 0x3F)
-            entry = data[start + 1 : at]
+            offset += 1 + (first & 0x3F)
+            entry = data[start + 1 : offset]
         else:
-            entry, at = _long_listpack_entry(data, at)
-        size = at - start
+            entry, offset = _long_listpack_entry(data, offset)
+        size = offset - start
         if size < 0x80:  # noqa: PLR2004  the size fits into one byte
-            stated = data[at]
-            at += 1
+            stored_size = data[offset]
+            offset += 1
         else:
-            stated, at = _size_behind(data, at, size)
-        if stated != size:
+            stored_size, offset = _size_behind(data, offset, size)
+        if stored_size != size:
             raise ValueError("damaged listpack: entry size mismatch")
         entries.append(entry)
-    _require_count(at == end, len(entries), data[4:6], "listpack")
+    _require_count(offset == end, len(entries), data[4:6], "listpack")
     return entries
 
 
 _LISTPACK_INTEGERS = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 
 
-def _long_listpack_entry(data: bytes, at: int) -> tuple[bytes, int]:
-    first = data[at]
+def _long_listpack_entry(data: bytes, offset: int) -> tuple[bytes, int]:
+    first = data[offset]
     if first < 0xE0:  # noqa: PLR2004  13-bit integer
-        number = (first & 0x1F) << 8 | data[at + 1]
-        return b"%d" % (number - ((number & 0x1000) << 1)), at + 2
+        number = (first & 0x1F) << 8 | data[offset + 1]
+        return b"%d" % (number - ((number & 0x1000) << 1)), offset + 2
     if first in _LISTPACK_INTEGERS:
-        end = at + 1 + _LISTPACK_INTEGERS[first]
-        return b"%d" % int.from_bytes(data[at + 1 : end], "little", signed=True), end
+        end = offset + 1 + _LISTPACK_INTEGERS[first]
+        return b"%d" % int.from_bytes(data[offset + 1 : end], "little", signed=True), end
     if first < 0xF0:  # noqa: PLR2004  string with a 12-bit length
-        start = at + 2
-        end = start + ((first & 0x0F) << 8 | data[at + 1])
+        start = offset + 2
+        end = start + ((first & 0x0F) << 8 | data[offset + 1])
     elif first == 0xF0:  # noqa: PLR2004  string with a 32-bit length
-        start = at + 5
-        end = start + int.from_bytes(data[at + 1 : start], "little")
+        start = offset + 5
+        end = start + int.from_bytes(data[offset + 1 : start], "little")
     else:
         raise ValueError("damaged listpack: unknown encoding")
     return data[start:end], end
 
 
-def _size_behind(data: bytes, at: int, size: int) -> tuple[int, int]:
+def _size_behind(data: bytes, offset: int, size: int) -> tuple[int, int]:
     """Read the size stored after an entry, which is big-endian with seven bits per byte."""
     width = 2 + (size >= 0x3FFF) + (size >= 0x1FFFFF) + (size >= 0xFFFFFFF)  # noqa: PLR2004  the most of each width
-    stated = 0
-    for byte in data[at : at + width]:
-        stated = stated << 7 | (byte & 0x7F)
-    return stated, at + width
+    stored_size = 0
+    for byte in data[offset : offset + width]:
+        stored_size = stored_size << 7 | (byte & 0x7F)
+    return stored_size, offset + width
 
 
 def ziplist(data: bytes) -> list[bytes]:
@@ -99,41 +101,41 @@ def ziplist(data: bytes) -> list[bytes]:
         ValueError: It is damaged.
     """
     _require_frame(data, _ZIPLIST_HEADER, "ziplist")
-    entries, at, end, previous = [], _ZIPLIST_HEADER, len(data) - 1, 0
-    while at < end:
-        start = at
-        stated, at = data[at], at + 1
-        if stated == 0xFE:  # noqa: PLR2004  the size follows in four bytes
-            stated, at = int.from_bytes(data[at : at + 4], "little"), at + 4
-        if stated != previous:
+    entries, offset, end, previous = [], _ZIPLIST_HEADER, len(data) - 1, 0
+    while offset < end:
+        start = offset
+        stored_size, offset = data[offset], offset + 1
+        if stored_size == 0xFE:  # noqa: PLR2004  the size follows in four bytes
+            stored_size, offset = int.from_bytes(data[offset : offset + 4], "little"), offset + 4
+        if stored_size != previous:
             raise ValueError("damaged ziplist: entry size mismatch")
-        entry, at = _ziplist_entry(data, at)
+        entry, offset = _ziplist_entry(data, offset)
         entries.append(entry)
-        previous = at - start
-    _require_count(at == end, len(entries), data[8:10], "ziplist")
+        previous = offset - start
+    _require_count(offset == end, len(entries), data[8:10], "ziplist")
     return entries
 
 
 _ZIPLIST_INTEGERS = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}
 
 
-def _ziplist_entry(data: bytes, at: int) -> tuple[bytes, int]:
-    first = data[at]
-    at += 1
+def _ziplist_entry(data: bytes, offset: int) -> tuple[bytes, int]:
+    first = data[offset]
+    offset += 1
     if first in _ZIPLIST_INTEGERS:
-        end = at + _ZIPLIST_INTEGERS[first]
-        return b"%d" % int.from_bytes(data[at:end], "little", signed=True), end
+        end = offset + _ZIPLIST_INTEGERS[first]
+        return b"%d" % int.from_bytes(data[offset:end], "little", signed=True), end
     if 0xF1 <= first <= 0xFD:  # noqa: PLR2004  an integer from 0 to 12
-        return b"%d" % ((first & 0x0F) - 1), at
+        return b"%d" % ((first & 0x0F) - 1), offset
     if first < 0x40:  # noqa: PLR2004  string with a 6-bit length
         size = first
     elif first < 0x80:  # noqa: PLR2004  with a 14-bit length
-        size, at = (first & 0x3F) << 8 | data[at], at + 1
+        size, offset = (first & 0x3F) << 8 | data[offset], offset + 1
     elif first == 0x80:  # noqa: PLR2004  with a 32-bit length
-        size, at = int.from_bytes(data[at : at + 4], "big"), at + 4
+        size, offset = int.from_bytes(data[offset : offset + 4], "big"), offset + 4
     else:
         raise ValueError("damaged ziplist: unknown encoding")
-    return data[at : at + size], at + size
+    return data[offset : offset + size], offset + size
 
 
 def zipmap(data: bytes) -> list[bytes]:
@@ -143,17 +145,17 @@ def zipmap(data: bytes) -> list[bytes]:
         ValueError: It is damaged.
     """
     entries: list[bytes] = []
-    at = 1
-    while data[at] != _END:
-        size, at = data[at], at + 1
+    offset = 1
+    while data[offset] != _END:
+        size, offset = data[offset], offset + 1
         if size == _ZIPMAP_LONG:
-            size, at = int.from_bytes(data[at : at + 4], "little"), at + 4
+            size, offset = int.from_bytes(data[offset : offset + 4], "little"), offset + 4
         unused = 0
         if len(entries) % 2:  # a value states how many unused bytes follow it
-            unused, at = data[at], at + 1
-        entries.append(data[at : at + size])
-        at += size + unused
-    if at != len(data) - 1 or (data[0] < _ZIPMAP_LONG and len(entries) != 2 * data[0]):
+            unused, offset = data[offset], offset + 1
+        entries.append(data[offset : offset + size])
+        offset += size + unused
+    if offset != len(data) - 1 or (data[0] < _ZIPMAP_LONG and len(entries) != 2 * data[0]):
         raise ValueError("damaged zipmap: entry count mismatch")
     return entries
 
@@ -167,6 +169,6 @@ def _require_frame(data: bytes, header: int, name: str) -> None:
         raise ValueError(f"damaged {name}: size mismatch")
 
 
-def _require_count(ends_right: bool, count: int, stated: bytes, name: str) -> None:  # noqa: FBT001  a check, no option
-    if not ends_right or int.from_bytes(stated, "little") not in {count, _UNCOUNTED}:
+def _require_count(ends_right: bool, count: int, stored_count: bytes, name: str) -> None:  # noqa: FBT001  a check, no option
+    if not ends_right or int.from_bytes(stored_count, "little") not in {count, _UNCOUNTED}:
         raise ValueError(f"damaged {name}: entry count mismatch")

@@ -83,7 +83,9 @@ def place(
     for stretch in unplaced:
         is_possible = stretch.may_be_in(evidence.stated)
         runs = (
-            known_keys.additions(stretch, evidence.stated, may_repeat=True) if is_possible else None
+            known_keys.get_runs_to_add(stretch, evidence.stated, may_repeat=True)
+            if is_possible
+            else None
         )
         if runs is not None:
             known_keys.add(runs)
@@ -102,12 +104,14 @@ def _place_by_names(
     # The longest goes first: a short one may be a stale page that repeats some of its keys.
     for stretch in sorted(stretches, key=lambda stretch: -stretch.keys):
         candidates = filter(stretch.may_be_in, known_keys.databases_with_similar_keys(stretch))
-        fitting = [
-            runs for db in candidates if (runs := known_keys.additions(stretch, db)) is not None
+        matches = [
+            runs
+            for db in candidates
+            if (runs := known_keys.get_runs_to_add(stretch, db)) is not None
         ]
-        if len(fitting) == 1:
-            known_keys.add(fitting[0])
-            placed += fitting[0]
+        if len(matches) == 1:
+            known_keys.add(matches[0])
+            placed += matches[0]
         else:
             unplaced.append(stretch)
     return placed, sorted(unplaced, key=lambda stretch: stretch.runs[0].start)
@@ -130,15 +134,19 @@ class _KnownKeys:
 
     def add(self, runs: Iterable[Run]) -> None:
         for run in runs:
-            for key, start, end in self._keys([run]):
+            for key, start, end in self._iter_keys([run]):
                 self._prefixes[run.database].add(key_prefix(key))
                 self._contents[run.database][hash(key)] = hash(self._data[start:end])
 
     def databases_with_similar_keys(self, stretch: Stretch) -> list[int]:
-        prefixes = {key_prefix(key) for key, _start, _end in self._keys(stretch.runs)}
-        return [database for database, known in self._prefixes.items() if known & prefixes]
+        prefixes = {key_prefix(key) for key, _start, _end in self._iter_keys(stretch.runs)}
+        return [
+            database
+            for database, known_prefixes in self._prefixes.items()
+            if known_prefixes & prefixes
+        ]
 
-    def additions(
+    def get_runs_to_add(
         self, stretch: Stretch, database: int, *, may_repeat: bool = False
     ) -> list[Run] | None:
         """Return the runs that a stretch adds to a database; None if it cannot belong there.
@@ -148,7 +156,7 @@ class _KnownKeys:
         """
         contents = self._contents[database]
         repeated: set[int] = set()
-        for key, start, end in self._keys(stretch.runs):
+        for key, start, end in self._iter_keys(stretch.runs):
             if hash(key) not in contents:
                 continue
             if not may_repeat or contents[hash(key)] != hash(self._data[start:end]):
@@ -160,7 +168,7 @@ class _KnownKeys:
         runs, _repeats = databases.without(self._data, stretch.runs, repeated)
         return [replace(run, database=database) for run in runs]
 
-    def _keys(self, runs: Iterable[Run]) -> Iterator[tuple[bytes, int, int]]:
+    def _iter_keys(self, runs: Iterable[Run]) -> Iterator[tuple[bytes, int, int]]:
         """Yield each key with the start and end of its record."""
         for run in runs:
             for record in databases.keys(self._data, run):

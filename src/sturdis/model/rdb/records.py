@@ -120,18 +120,18 @@ class Reader:
         """
         data, key = self.data, None
         try:
-            kind, at, expires = self._skip_prefixes(start)
+            kind, offset, expires = self._skip_prefixes(start)
             strings: list[int] = []
             if (skip := self._values.get(kind)) is not None:
-                key, value = string(data, at)
+                key, value = string(data, offset)
                 end = skip(data, value, strings)
                 record = Record(kind, start, end, key, expires, value, strings)
             elif self._has_templates and kind in templates.TYPES:
-                key, value = string(data, at)
+                key, value = string(data, offset)
                 fields, end = templates.skip_hash(data, kind, value, strings, self._templates)
                 record = Record(kind, start, end, key, expires, value, strings, fields=fields)
             else:
-                record = self._opcode(start, kind, at)
+                record = self._read_opcode(start, kind, offset)
         except IndexError:
             raise RecordError(start, "the file ends in the middle of a record", key) from None
         except RecordError:
@@ -144,59 +144,63 @@ class Reader:
             raise RecordError(start, "zero bytes")
         return record
 
-    def _skip_prefixes(self, at: int) -> tuple[int, int, bool]:
+    def _skip_prefixes(self, offset: int) -> tuple[int, int, bool]:
         """Return the type or opcode, the offset after it, and whether the key expires."""
         data, expires = self.data, False
-        while (kind := data[at]) in self._prefixes:
+        while (kind := data[offset]) in self._prefixes:
             expires = expires or kind in {EXPIRY_MS, _EXPIRY_SECONDS}
             if kind == layouts.KEY_METADATA:
-                at = layouts.skip_key_metadata(data, at + 1)
+                offset = layouts.skip_key_metadata(data, offset + 1)
             else:
-                at = at + 1 + _PREFIXES[kind] if _PREFIXES[kind] else length(data, at + 1)[1]
-        return kind, at + 1, expires
+                offset = (
+                    offset + 1 + _PREFIXES[kind] if _PREFIXES[kind] else length(data, offset + 1)[1]
+                )
+        return kind, offset + 1, expires
 
-    def _opcode(self, start: int, kind: int, at: int) -> Record:
-        record = self._known_opcode(start, kind, at)
+    def _read_opcode(self, start: int, kind: int, offset: int) -> Record:
+        record = self._read_known_opcode(start, kind, offset)
         if record is None:
-            raise UnknownTypeError(start, f"unknown type {kind}", type_at=at - 1)
-        if at - 1 > start:
+            raise UnknownTypeError(start, f"unknown type {kind}", type_at=offset - 1)
+        if offset - 1 > start:
             raise ValueError("an expiration time has no key")
         return record
 
-    def _known_opcode(self, start: int, kind: int, at: int) -> Record | None:
+    def _read_known_opcode(self, start: int, kind: int, offset: int) -> Record | None:
         data = self.data
         if kind == EOF:
-            return Record(kind, start, at + CHECKSUM_BYTES * layouts.has_checksum(self.format))
+            return Record(kind, start, offset + CHECKSUM_BYTES * layouts.has_checksum(self.format))
         if kind == MODULE_AUX:
-            return Record(kind, start, layouts.skip_module(data, at, []))
+            return Record(kind, start, layouts.skip_module(data, offset, []))
         if kind == layouts.HASH_TEMPLATE and self._has_templates:
-            number, at = length(data, at)
-            fields, at = templates.read_fields(data, at)
-            return Record(kind, start, at, numbers=(number,), fields=fields)
+            number, offset = length(data, offset)
+            fields, offset = templates.read_fields(data, offset)
+            return Record(kind, start, offset, numbers=(number,), fields=fields)
         if kind == layouts.SLOT_IMPORT and self._has_slot_imports:
-            ranges, at = layouts.count_at(data, skip_string(data, at))  # after the job's name
-            return Record(kind, start, layouts.skip_numbers(data, at, 2 * ranges))
+            ranges, offset = layouts.count_at(
+                data, skip_string(data, offset)
+            )  # after the job's name
+            return Record(kind, start, layouts.skip_numbers(data, offset, 2 * ranges))
         if kind not in _STRINGS and kind not in _NUMBERS:
             return None
         for _ in range(_STRINGS.get(kind, 0)):
-            at = skip_string(data, at)
+            offset = skip_string(data, offset)
         numbers = []
         for _ in range(_NUMBERS.get(kind, 0)):
-            number, at = length(data, at)
+            number, offset = length(data, offset)
             numbers.append(number)
-        return Record(kind, start, at, numbers=tuple(numbers))
+        return Record(kind, start, offset, numbers=tuple(numbers))
 
     @cached_property
     def _templates(self) -> dict[int, Fields]:
         """The hash templates by id, as far as they are readable; they precede the first key."""
         by_id: dict[int, Fields] = {}
-        at = HEADER_BYTES
+        offset = HEADER_BYTES
         try:
-            while (kind := self.data[at]) != EOF:
-                record = self._opcode(at, kind, at + 1)
+            while (kind := self.data[offset]) != EOF:
+                record = self._read_opcode(offset, kind, offset + 1)
                 if kind == layouts.HASH_TEMPLATE:
                     by_id[record.numbers[0]] = record.fields
-                at = record.end
+                offset = record.end
         except (IndexError, ValueError):  # the first key, or damage
             pass
         return by_id

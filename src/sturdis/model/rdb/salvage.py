@@ -60,7 +60,7 @@ class Salvage:
     """For each database whose first records are lost, the names that were readable."""
 
     @property
-    def kept(self) -> Counter[int]:
+    def kept_key_counts(self) -> Counter[int]:
         """Return the number of keys that are kept, by database."""
         counts: Counter[int] = Counter()
         for run in self.runs:
@@ -74,19 +74,22 @@ def salvage(data: Data) -> Salvage:
     for item in scan(data):
         parts.add(item)
 
-    fields = parts.possible_fields()
-    sorter = _Sorter(data, fields, parts.rare_suspects())
-    certain = sorter.sound(parts.certain_runs())
-    doubtful = [replace(part, runs=sorter.sound(part.runs)) for part in parts.doubtful_stretches()]
+    fields = parts.find_possible_fields()
+    record_filter = _Sorter(data, fields, parts.get_suspect_offsets())
+    certain = record_filter.drop_untrusted(parts.get_certain_runs())
+    doubtful = [
+        replace(part, runs=record_filter.drop_untrusted(part.runs))
+        for part in parts.iter_uncertain_segments()
+    ]
 
     file_format = servers.format_of(data[: records.HEADER_BYTES])
-    found = Salvage(
+    result = Salvage(
         format=file_format
         if file_format and layouts.has_checksum(file_format)
         else _oldest_format(parts.kinds),
         runs=certain,
-        losses=tuple(sorted((*parts.losses, *sorter.losses), key=lambda loss: loss.start)),
-        announced=parts.announced(),
+        losses=tuple(sorted((*parts.losses, *record_filter.losses), key=lambda loss: loss.start)),
+        announced=parts.get_declared_key_counts(),
         head=tuple(parts.head),
         tail=tuple(parts.tail),
         end=parts.end,
@@ -96,7 +99,7 @@ def salvage(data: Data) -> Salvage:
         possible_fields=len(fields),
         lost_first_keys=parts.lost_first_keys,
     )
-    return placed(data, found, placement.NO_EVIDENCE)
+    return placed(data, result, placement.NO_EVIDENCE)
 
 
 def placed(data: Data, found: Salvage, evidence: Evidence) -> Salvage:
@@ -122,7 +125,7 @@ class _Sorter:
         self._suspects = suspects
         self.losses: list[Loss] = []
 
-    def sound(self, runs: Sequence[Run]) -> tuple[Run, ...]:
+    def drop_untrusted(self, runs: Sequence[Run]) -> tuple[Run, ...]:
         data = self._data
         runs, fields = databases.without(data, runs, self._possible_fields)
         runs, duplicates = drop_duplicates(data, runs)
@@ -208,17 +211,17 @@ class _Parts:
         self._databases.append(database)
         self._lookalikes.append(Lookalikes(self._data))
 
-    def certain_runs(self) -> list[Run]:
+    def get_certain_runs(self) -> list[Run]:
         return [
             run
-            for database, following in self._with_following()
-            for run in database.runs(following)
+            for database, following in self._pair_with_next_database()
+            for run in database.iter_runs(following)
             if run.certain
         ]
 
-    def doubtful_stretches(self) -> Iterator[Stretch]:
-        for database, following in self._with_following():
-            for run in database.runs(following):
+    def iter_uncertain_segments(self) -> Iterator[Stretch]:
+        for database, following in self._pair_with_next_database():
+            for run in database.iter_runs(following):
                 if run.certain:
                     continue
                 if database.is_out_of_order:
@@ -226,29 +229,29 @@ class _Parts:
                 else:
                     yield Stretch((run,), lowest=database.number, below=following)
 
-    def _with_following(self) -> Iterator[tuple[Database, int | None]]:
+    def _pair_with_next_database(self) -> Iterator[tuple[Database, int | None]]:
         """Yield each database with the number of the next one in the file."""
         numbers = [database.number for database in self._databases[1:]]
         return zip(self._databases, [*numbers, None], strict=True)
 
-    def possible_fields(self) -> set[int]:
+    def find_possible_fields(self) -> set[int]:
         """Return the offsets of the records that may be fields of a damaged hash."""
         offsets: set[int] = set()
         if lookalikes.can_occur(servers.format_of(self._data[: records.HEADER_BYTES])):
             for database, candidates in zip(self._databases, self._lookalikes, strict=True):
                 is_complete = database is not self._databases[-1] or records.EOF in self.kinds
-                offsets |= candidates.offsets(database, is_complete=is_complete)
-        for suspect in self.rare_suspects():
+                offsets |= candidates.find_suspect_offsets(database, is_complete=is_complete)
+        for suspect in self.get_suspect_offsets():
             offsets.update(_strings_after(self._data, suspect))
         return offsets
 
-    def rare_suspects(self) -> set[int]:
+    def get_suspect_offsets(self) -> set[int]:
         """Return the offsets of suspect records; none if there are too many to be damage."""
         keys = sum(database.keys for database in self._databases)
         rare = len(self._suspects) <= min(_MOST_SUSPECTS, _RARE + keys // 1000)
         return set(self._suspects) if rare else set()
 
-    def announced(self) -> Counter[int]:
+    def get_declared_key_counts(self) -> Counter[int]:
         return Counter(
             {
                 database.number: database.announced
@@ -258,20 +261,20 @@ class _Parts:
         )
 
 
-def _strings_after(data: Data, damaged: int) -> Iterator[int]:
+def _strings_after(data: Data, damaged_offset: int) -> Iterator[int]:
     """Yield the offsets of the strings after a damaged record, which may have ended too early."""
     reader = records.Reader(data)
-    at = reader.read(damaged).end
+    offset = reader.read(damaged_offset).end
     for _field in range(FIELDS_LIKE_KEYS):
         try:
-            record = reader.read(at)
+            record = reader.read(offset)
         except RecordError:
             return
         # BullMQ's counters are strings too, but unlike a job's fields they have a prefix.
-        if data[at] != records.STRING or b":" in (record.key or b""):
+        if data[offset] != records.STRING or b":" in (record.key or b""):
             return
-        yield at
-        at = record.end
+        yield offset
+        offset = record.end
 
 
 def _oldest_format(kinds: set[int]) -> servers.Format:

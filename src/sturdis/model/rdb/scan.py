@@ -33,12 +33,12 @@ _RECENT = 3
 
 def scan(data: Data) -> Iterator[Record | Gap]:
     """Yield the records of an RDB and the gaps between them, in order."""
-    reader, at = Reader(data), records.HEADER_BYTES
+    reader, offset = Reader(data), records.HEADER_BYTES
     recent: deque[Record] = deque()
     suspects = 0
-    while at < len(data):
+    while offset < len(data):
         try:
-            record = _read_valid(reader, at)
+            record = _read_valid(reader, offset)
             suspects += record.suspect
             if record.suspect and suspects <= _SEARCHED:
                 _require_no_records(reader, record)
@@ -47,12 +47,12 @@ def scan(data: Data) -> Iterator[Record | Gap]:
             yield from (record for record in recent if record.start < gap.start)
             yield gap
             recent.clear()
-            at = gap.end
-            if checksum.is_end(data, at):
+            offset = gap.end
+            if checksum.is_end(data, offset):
                 return
             continue
         recent.append(record)
-        at = record.end
+        offset = record.end
         if record.kind == records.EOF:
             break
         if len(recent) > _RECENT:
@@ -74,8 +74,8 @@ def _require_no_records(reader: Reader, suspect: Record) -> None:
 def _holds_records(reader: Reader, record: Record) -> bool:
     """Return whether a damaged length has made a key or value swallow other records."""
     has_field_expiry = record.kind == records.REDIS_HASH_WITH_TTLS
-    for beginning in _BEGINNING.finditer(reader.data, record.start + 1, record.end):
-        start = beginning.start()
+    for match in _BEGINNING.finditer(reader.data, record.start + 1, record.end):
+        start = match.start()
         # In such a hash, each field without a TTL looks like a string.
         if has_field_expiry and reader.data[start] == records.STRING:
             continue
@@ -90,36 +90,36 @@ def _holds_records(reader: Reader, record: Record) -> bool:
     return False
 
 
-def _read_valid(reader: Reader, at: int) -> Record:
+def _read_valid(reader: Reader, offset: int) -> Record:
     """Return the record at an offset after validating its value.
 
     Raises:
         RecordError: There is none, or it is damaged.
     """
-    if _is_cut_off_end(reader.data, at):
-        return Record(records.EOF, at, len(reader.data))
-    record = reader.read(at)
+    if _is_cut_off_end(reader.data, offset):
+        return Record(records.EOF, offset, len(reader.data))
+    record = reader.read(offset)
     if record.key is not None:
         elements = values.validate(reader.data, record)
         if damage.holds_zeros(reader.data, record):
             end = record.end if record.kind == records.STRING else None
-            raise RecordError(at, "the value contains a zeroed disk sector", record.key, end)
+            raise RecordError(offset, "the value contains a zeroed disk sector", record.key, end)
         if damage.is_suspect(record.key, elements):
             return record._replace(suspect=True)
     elif record.kind == records.EOF and not checksum.is_end(reader.data, record.end):
-        raise RecordError(at, "unexpected data after the end of the RDB")
+        raise RecordError(offset, "unexpected data after the end of the RDB")
     return record
 
 
-def _is_cut_off_end(data: Data, at: int) -> bool:
+def _is_cut_off_end(data: Data, offset: int) -> bool:
     """Return whether the EOF opcode is at an offset, and the file ends inside its checksum."""
-    return 0 < len(data) - at <= records.CHECKSUM_BYTES and data[at] == records.EOF
+    return 0 < len(data) - offset <= records.CHECKSUM_BYTES and data[offset] == records.EOF
 
 
-def _is_proven_end(data: Data, at: int) -> bool:
+def _is_proven_end(data: Data, offset: int) -> bool:
     """Return whether the EOF opcode is at an offset, with the checksum of all that precedes it."""
-    end = at + 1 + records.CHECKSUM_BYTES
-    return end <= len(data) and data[at] == records.EOF and checksum.residue(data, end) == 0
+    end = offset + 1 + records.CHECKSUM_BYTES
+    return end <= len(data) and data[offset] == records.EOF and checksum.residue(data, end) == 0
 
 
 def _find_gap(reader: Reader, recent: list[Record], error: RecordError) -> Gap:
@@ -155,16 +155,16 @@ def _unknown_records(reader: Reader, start: int, end: int) -> Iterator[UnknownTy
 
     Only those after a valid packed collection count, since damage does not produce one by chance.
     """
-    for beginning in _BEGINNING.finditer(reader.data, start, end):
-        if reader.data[beginning.start()] not in values.PACKED:
+    for match in _BEGINNING.finditer(reader.data, start, end):
+        if reader.data[match.start()] not in values.PACKED:
             continue
         try:
-            at = _read_valid(reader, beginning.start()).end
+            offset = _read_valid(reader, match.start()).end
         except RecordError:
             continue
         try:
-            while at < end:
-                at = _read_valid(reader, at).end
+            while offset < end:
+                offset = _read_valid(reader, offset).end
         except UnknownTypeError as error:
             if newer.has_text_key(reader.data, error.type_at):
                 yield error
@@ -200,60 +200,64 @@ _IN_A_ROW = 5
 """Keys that must be readable in a row before reading resumes."""
 
 
-def _resume(reader: Reader, at: int) -> int:
+def _resume(reader: Reader, offset: int) -> int:
     """Return the next offset where records follow; the end of the RDB if there is none."""
-    for beginning in _BEGINNING.finditer(reader.data, at):
-        start = beginning.start()
+    for match in _BEGINNING.finditer(reader.data, offset):
+        start = match.start()
         if _records_follow(reader, start):
-            doubtful = _doubtful(reader, start)
-            resumed = doubtful[-1].end if doubtful else start
-            passed = (*doubtful, reader.read(resumed))
-            still_follow = not doubtful or _records_follow(reader, resumed)
-            if still_follow and not any(_holds_records(reader, record) for record in passed):
-                return resumed
+            unreliable_records = _doubtful(reader, start)
+            resume_offset = unreliable_records[-1].end if unreliable_records else start
+            candidates = (*unreliable_records, reader.read(resume_offset))
+            still_follow = not unreliable_records or _records_follow(reader, resume_offset)
+            if still_follow and not any(_holds_records(reader, record) for record in candidates):
+                return resume_offset
     size = len(reader.data)
-    return next((end for end in checksum.possible_ends(reader.data) if at <= end < size), size)
+    return next((end for end in checksum.possible_ends(reader.data) if offset <= end < size), size)
 
 
 def _doubtful(reader: Reader, start: int) -> list[Record]:
     """Return the first records after damage that may be artefacts of its bytes."""
-    doubtful = []
+    unreliable_records = []
     if _may_be_torn(reader, start) or _is_inside_expiry(reader, start):
-        doubtful.append(reader.read(start))
-        start = doubtful[-1].end
+        unreliable_records.append(reader.read(start))
+        start = unreliable_records[-1].end
     for _field in range(FIELDS_LIKE_KEYS):
         if reader.data[start] == records.STRING:
-            doubtful.append(reader.read(start))
-            start = doubtful[-1].end
-    return [*doubtful, reader.read(start)] if _lacks_expiry(reader.data, start) else doubtful
+            unreliable_records.append(reader.read(start))
+            start = unreliable_records[-1].end
+    return (
+        [*unreliable_records, reader.read(start)]
+        if _lacks_expiry(reader.data, start)
+        else unreliable_records
+    )
 
 
-def _may_be_torn(reader: Reader, at: int) -> bool:
+def _may_be_torn(reader: Reader, offset: int) -> bool:
     """Return whether a sector ends before a record's key, so its type or expiry may be damaged."""
-    record = reader.read(at)
-    sector_end = at - at % damage.SECTOR + damage.SECTOR
+    record = reader.read(offset)
+    sector_end = offset - offset % damage.SECTOR + damage.SECTOR
     return record.key is not None and sector_end <= record.value - len(record.key)
 
 
-def _is_inside_expiry(reader: Reader, at: int) -> bool:
+def _is_inside_expiry(reader: Reader, offset: int) -> bool:
     """Return whether a record may be the rest of an expiry whose opcode is damaged."""
-    end = reader.read(at).end
-    return end - at <= _EXPIRY_BYTES and _lacks_expiry(reader.data, end)
+    end = reader.read(offset).end
+    return end - offset <= _EXPIRY_BYTES and _lacks_expiry(reader.data, end)
 
 
-def _lacks_expiry(data: Data, at: int) -> bool:
-    return data[at - len(_TORN_EXPIRY) : at] == _TORN_EXPIRY
+def _lacks_expiry(data: Data, offset: int) -> bool:
+    return data[offset - len(_TORN_EXPIRY) : offset] == _TORN_EXPIRY
 
 
-def _records_follow(reader: Reader, at: int) -> bool:
+def _records_follow(reader: Reader, offset: int) -> bool:
     """Return whether several keys are readable from an offset on, or all up to the end."""
-    if _lacks_expiry(reader.data, at):
+    if _lacks_expiry(reader.data, offset):
         return False
     readable_keys = 0
     try:
         while readable_keys < _IN_A_ROW:
-            record = _read_valid(reader, at)
-            at = record.end
+            record = _read_valid(reader, offset)
+            offset = record.end
             if record.kind == records.EOF:
                 return True
             if record.key is not None:

@@ -51,9 +51,9 @@ def elements(data: Data, record: Record) -> Iterator[bytes]:
         yield from templates.elements(data, record.kind, record.fields, record.strings)
         return
     unpack = _UNPACK.get(record.kind)
-    for at in record.strings:
-        text, _end = records.string(data, at)
-        if unpack is None or (record.kind == _QUICKLIST and data[at - 1] == _PLAIN_NODE):
+    for offset in record.strings:
+        text, _end = records.string(data, offset)
+        if unpack is None or (record.kind == _QUICKLIST and data[offset - 1] == _PLAIN_NODE):
             yield text
         elif record.kind in _PACKED_SORTED_SETS:
             yield from _members(unpack(text))
@@ -73,8 +73,8 @@ def _members(members_and_scores: list[bytes]) -> list[bytes]:
 
 def _stream_elements(data: Data, record: Record) -> Iterator[bytes]:
     nodes, _end = records.length(data, record.value)
-    for number, at in enumerate(record.strings):
-        text, _end = records.string(data, at)
+    for number, offset in enumerate(record.strings):
+        text, _end = records.string(data, offset)
         if number >= 2 * nodes:
             yield text
         elif number % 2:  # the others are ids, in binary
@@ -92,16 +92,16 @@ def validate(data: Data, record: Record) -> list[bytes]:
     """
     try:
         all_elements = elements(data, record)
-        compared = list(islice(all_elements, _COMPARED))
+        sample = list(islice(all_elements, _COMPARED))
         for _element in all_elements:
             pass
     except (IndexError, ValueError) as error:
         raise RecordError(record.start, str(error), record.key) from None
-    if not compared and record.kind not in _MAY_BE_EMPTY:
+    if not sample and record.kind not in _MAY_BE_EMPTY:
         raise RecordError(record.start, "the value has no elements", record.key)
     step = _UNIQUE.get(record.kind)
     if step is not None:
-        unique = compared[::step]
-        if len(set(unique)) != len(unique) or len(compared) % step:
+        unique = sample[::step]
+        if len(set(unique)) != len(unique) or len(sample) % step:
             raise RecordError(record.start, "the value contains a duplicate element", record.key)
-    return compared
+    return sample

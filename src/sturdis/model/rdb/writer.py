@@ -50,7 +50,7 @@ def write(data: Data, salvage: Salvage, added: Added | None = None) -> Iterator[
 def _chunks(data: Data, salvage: Salvage, added: Added) -> Iterator[bytes]:
     yield str(salvage.format).encode()
     yield from _copy(data, salvage.head)
-    for database in sorted({*salvage.kept, *added}):
+    for database in sorted({*salvage.kept_key_counts, *added}):
         runs = [run for run in salvage.runs if run.database == database]
         yield _opcode(records.SELECTDB, database)
         keys, expiring = sum(run.keys for run in runs), sum(run.expiring for run in runs)
@@ -77,5 +77,5 @@ def encode_length(number: int) -> bytes:
 
 def _copy(data: Data, spans: Iterable[Span]) -> Iterator[bytes]:
     for start, end in spans:
-        for at in range(start, end, _CHUNK):
-            yield data[at : min(at + _CHUNK, end)]
+        for offset in range(start, end, _CHUNK):
+            yield data[offset : min(offset + _CHUNK, end)]

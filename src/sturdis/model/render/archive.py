@@ -67,7 +67,7 @@ def _archiver(spec: Spec, store: str) -> Manifest:
 
 def _service(spec: Spec) -> Manifest:
     """Return the Service by which the server's pod finds the archive."""
-    return manifests.SERVICE.manifest(
+    return manifests.SERVICE.build_manifest(
         metadata=_meta(spec),
         spec={
             "type": "ClusterIP",
@@ -79,11 +79,11 @@ def _service(spec: Spec) -> Manifest:
 
 def _network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that admits only servers and the test restore to the archiver."""
-    admitted = [
+    allowed_peers = [
         {"podSelector": {"matchLabels": labels}}
         for labels in (metadata.selector(spec), metadata.selector_of(metadata.proof_name(spec)))
     ]
-    rule = {"from": admitted, "ports": [{"protocol": "TCP", "port": COMPONENT}]}
+    rule = {"from": allowed_peers, "ports": [{"protocol": "TCP", "port": COMPONENT}]}
     return network.ingress_policy(_meta(spec), selector(spec), rule)
 
 
@@ -106,7 +106,7 @@ def _proof(spec: Spec) -> Manifest:
         "activeDeadlineSeconds": pod_scripts.PROOF_SECONDS,
         "template": {"metadata": {"labels": labels}, "spec": pod},
     }
-    return manifests.CRON_JOB.manifest(
+    return manifests.CRON_JOB.build_manifest(
         metadata=metadata.meta(
             spec,
             metadata.proof_name(spec),
@@ -128,13 +128,13 @@ def first_proof(cron_job: Manifest) -> Manifest:
     """Return a Job that runs the CronJob's test restore once, without waiting for the night."""
     job = copy.deepcopy(cron_job["spec"]["jobTemplate"]["spec"])
     (container,) = job["template"]["spec"]["containers"]
-    delayed = f'sleep {FIRST_PROOF_SECONDS} && exec "$@"'
-    container["command"] = ["sh", "-c", delayed, "sh", *container["command"]]
+    delay_script = f'sleep {FIRST_PROOF_SECONDS} && exec "$@"'
+    container["command"] = ["sh", "-c", delay_script, "sh", *container["command"]]
     name, namespace = cron_job["metadata"]["name"], cron_job["metadata"]["namespace"]
     # As its controller, the CronJob records the success, and removes the Job in due time.
     owner = {key: cron_job[key] for key in ("apiVersion", "kind")}
     owner |= {"name": name, "uid": cron_job["metadata"]["uid"], "controller": True}
-    return manifests.JOB.manifest(
+    return manifests.JOB.build_manifest(
         metadata={"name": f"{name}-first", "namespace": namespace, "ownerReferences": [owner]},
         spec=job,
     )
@@ -258,13 +258,13 @@ def _container(spec: Spec, store: str) -> Manifest:
         # An older image refuses the option. It would ignore the variable, and archive in the clear.
         key_options += ["--key-file", KEY_FILE]
         key_options += [
-            word for recipient in spec.archive.recipients for word in ("--recipient", recipient)
+            arg for recipient in spec.archive.recipients for arg in ("--recipient", recipient)
         ]
     sentinel_option = ("--sentinel", sentinels(spec)) if metadata.is_replicated(spec) else ()
     keep_option = ("--keep", age) if (age := specs.archive_keep(spec)) else ()
     max_loss = specs.max_loss(spec)
     loss_option = () if max_loss is None else ("--max-loss", str(max_loss))
-    drains = (f"--expect={statement}" for statement in expectations.of_drains(spec.expect))
+    drains = (f"--expect={rule}" for rule in expectations.of_drains(spec.expect))
     return {
         "name": COMPONENT,
         "image": spec.tools.image,

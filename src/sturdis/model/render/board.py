@@ -58,7 +58,7 @@ def _selector(spec: Spec) -> dict[str, str]:
 
 def _config_map(spec: Spec) -> Manifest:
     script = (pkgutil.get_data("sturdis.model.render.scripts", SCRIPT) or b"").decode()
-    return manifests.CONFIG_MAP.manifest(
+    return manifests.CONFIG_MAP.build_manifest(
         metadata=metadata.meta(spec, name(spec)),
         data={SCRIPT: script},
     )
@@ -66,7 +66,7 @@ def _config_map(spec: Spec) -> Manifest:
 
 def _service(spec: Spec) -> Manifest:
     port = network.port("http", PORT)
-    return manifests.SERVICE.manifest(
+    return manifests.SERVICE.build_manifest(
         metadata=metadata.meta(spec, name(spec)),
         spec={"type": "ClusterIP", "selector": _selector(spec), "ports": [port]},
     )
@@ -82,7 +82,7 @@ def _network_policy(spec: Spec) -> Manifest:
 def _deployment(spec: Spec, image: str, config: Manifest) -> Manifest:
     digest = hashlib.sha256(config["data"][SCRIPT].encode()).hexdigest()
     labels = _selector(spec) | metadata.client_label(spec) | spec.labels
-    return manifests.DEPLOYMENT.manifest(
+    return manifests.DEPLOYMENT.build_manifest(
         metadata=metadata.meta(spec, name(spec), annotations=dict(_broken_rules(image))),
         spec={
             "replicas": 1,
@@ -99,7 +99,7 @@ def _deployment(spec: Spec, image: str, config: Manifest) -> Manifest:
 
 
 def _pod(spec: Spec, image: str) -> Manifest:
-    anywhere = replace(spec.pod, affinity={}, priority_class=None)  # only for the server
+    pod_settings = replace(spec.pod, affinity={}, priority_class=None)  # only for the server
     return {
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
@@ -109,7 +109,7 @@ def _pod(spec: Spec, image: str) -> Manifest:
             {"name": "script", "configMap": {"name": name(spec)}},
             {"name": "passwords", "projected": {"sources": [*_passwords(spec)]}},
         ],
-        **workload.placement(anywhere),
+        **workload.placement(pod_settings),
     }
 
 

@@ -26,7 +26,7 @@ def one_pod(spec: Spec, meta: Manifest, selector: dict[str, str], pod: Manifest)
     """Build a single-replica Deployment with the Recreate strategy for a Redis client."""
     labels = selector | metadata.client_label(spec) | spec.labels
     annotations = {"annotations": spec.annotations} if spec.annotations else {}
-    return DEPLOYMENT.manifest(
+    return DEPLOYMENT.build_manifest(
         metadata=meta,
         spec={
             "replicas": 1,

@@ -56,7 +56,7 @@ def dashboard(spec: Spec) -> Manifest:
     """Return the ConfigMap with the dashboard."""
     encoded = msgspec.json.encode(model(spec), order="sorted")
     text = msgspec.json.format(encoded, indent=2).decode()
-    return manifests.CONFIG_MAP.manifest(
+    return manifests.CONFIG_MAP.build_manifest(
         metadata=metadata.meta(spec, name(spec), more_labels=LABEL),
         # The sidecar copies the files of all namespaces into one folder.
         data={f"{spec.namespace}-{spec.name}.json": f"{text}\n"},
@@ -65,10 +65,10 @@ def dashboard(spec: Spec) -> Manifest:
 
 def model(spec: Spec) -> Manifest:
     """Return the dashboard as Grafana's JSON."""
-    where = f"{spec.namespace}/{spec.name}"
+    qualified_name = f"{spec.namespace}/{spec.name}"
     return {
         "uid": _uid(spec),
-        "title": f"Redis {where}",
+        "title": f"Redis {qualified_name}",
         "tags": ["redis", "bullmq", metadata.MANAGER],
         "schemaVersion": SCHEMA,
         "editable": False,
@@ -204,8 +204,8 @@ def _queues(spec: Spec) -> Iterator[Panel]:
     """Yield the panels with job counts: for all queues, and for those in `monitoring.queues`."""
 
     def queue_panel(title: str, kind: str, alert: str, cause: str) -> Panel:
-        counted = ("{{queue}}", monitoring.needing_attention(spec, kind))
-        return Panel(title, "short", (counted,), alert, cause, QUEUE)
+        query = ("{{queue}}", monitoring.needing_attention(spec, kind))
+        return Panel(title, "short", (query,), alert, cause, QUEUE)
 
     yield queue_panel("Waiting jobs", "waiting", "RedisQueueBehind", "CPU")
     yield queue_panel("Jobs that nobody takes", "untaken", "RedisQueueNotServed", "Connections")
@@ -214,24 +214,26 @@ def _queues(spec: Spec) -> Iterator[Panel]:
     )
     yield queue_panel("Overdue delayed jobs", "overdue", "RedisDelayedJobsOverdue", "Connections")
     if spec.monitoring.queues:
-        named = ("{{queue}}", monitoring.waiting_jobs(spec))
+        waiting_query = ("{{queue}}", monitoring.waiting_jobs(spec))
         title, queue = "Waiting jobs of named queues", f"bull%3A{QUEUE}"
-        yield Panel(title, "short", (named,), "RedisQueueDepthHigh", "CPU", queue)
+        yield Panel(title, "short", (waiting_query,), "RedisQueueDepthHigh", "CPU", queue)
 
 
 def _archive(spec: Spec) -> Iterator[Panel]:
     if not spec.archive.store:
         return
-    written = monitoring.metric(spec, "redis_master_repl_offset")
+    master_offset = monitoring.metric(spec, "redis_master_repl_offset")
     stored = monitoring.stored_offset(spec)
-    behind = f"max by (namespace) ({written}) - max by (namespace) ({stored})"
-    write_rate = f"clamp_min(max by (namespace) (rate({written}{PER_SECOND})), 1)"
+    lag_query = f"max by (namespace) ({master_offset}) - max by (namespace) ({stored})"
+    write_rate = f"clamp_min(max by (namespace) (rate({master_offset}{PER_SECOND})), 1)"
     alert = "RedisArchiveBehind"
-    yield Panel("Not archived yet", "bytes", (("behind", behind),), alert)
-    yield Panel("Seconds not archived yet", "s", (("behind", f"({behind}) / {write_rate}"),), alert)
+    yield Panel("Not archived yet", "bytes", (("behind", lag_query),), alert)
+    yield Panel(
+        "Seconds not archived yet", "s", (("behind", f"({lag_query}) / {write_rate}"),), alert
+    )
     if spec.archive.prove:
-        since = ("proven", monitoring.unproven_seconds(spec))
-        yield Panel("Since the archive was proven", "s", (since,), "RedisArchiveUnproven")
+        age_query = ("proven", monitoring.unproven_seconds(spec))
+        yield Panel("Since the archive was proven", "s", (age_query,), "RedisArchiveUnproven")
 
 
 def _rate(spec: Spec, counter: str, legend: str) -> tuple[str, str]:

@@ -54,6 +54,8 @@ def switch_notice(spec: Spec) -> str:
 
 def _restart(spec: Spec) -> str:
     rate = liveness.LOAD_BYTES_PER_SECOND
-    longest = RESTART_SECONDS + math.ceil(specs.maxmemory(spec) / rate)
+    max_seconds = RESTART_SECONDS + math.ceil(specs.maxmemory(spec) / rate)
     per_second = units.human_bytes(rate)
-    return f"about {RESTART_SECONDS}s plus 1s per {per_second} of data ({longest}s if it is full)"
+    return (
+        f"about {RESTART_SECONDS}s plus 1s per {per_second} of data ({max_seconds}s if it is full)"
+    )

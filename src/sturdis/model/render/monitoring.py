@@ -43,20 +43,20 @@ def waiting_jobs(spec: Spec) -> str:
 
     The queue's name comes from a label, so that no name is ever part of a query.
     """
-    counted = metric(spec, "redis_script_values", f'filename!~".*{pod_scripts.EVERY_QUEUE}"')
-    named = f'label_replace({counted}, "queue", "$1", "key", "(?s)(.*)")'
-    return f"max by (namespace, job, queue) ({named})"
+    selector = metric(spec, "redis_script_values", f'filename!~".*{pod_scripts.EVERY_QUEUE}"')
+    relabeled = f'label_replace({selector}, "queue", "$1", "key", "(?s)(.*)")'
+    return f"max by (namespace, job, queue) ({relabeled})"
 
 
 def needing_attention(spec: Spec, kind: str) -> str:
     """Return the query for jobs of one kind by queue, as `every_queue_script` counts them."""
-    counted = metric(
+    selector = metric(
         spec,
         "redis_script_values",
         f'filename=~".*{pod_scripts.EVERY_QUEUE}",key=~"(?s){kind} .*"',
     )
-    named = f'label_replace({counted}, "queue", "$1", "key", "(?s){kind} (.*)")'
-    return f"max by (namespace, job, queue) ({named})"
+    relabeled = f'label_replace({selector}, "queue", "$1", "key", "(?s){kind} (.*)")'
+    return f"max by (namespace, job, queue) ({relabeled})"
 
 
 RUNBOOKS = "docs/operations.md"
@@ -98,7 +98,7 @@ class Alert(Struct, frozen=True):
     summary: str
     description: str
 
-    def rule(self, runbooks: str | None = None) -> Manifest:
+    def to_rule(self, runbooks: str | None = None) -> Manifest:
         """Return the alert as a rule for Prometheus.
 
         Args:
@@ -120,9 +120,9 @@ class Alert(Struct, frozen=True):
 
 def prometheus_rule(spec: Spec) -> Manifest:
     """Return the PrometheusRule with all alerts of the deployment."""
-    rules = [alert.rule(spec.monitoring.runbook_url) for alert in alerts(spec)]
+    rules = [alert.to_rule(spec.monitoring.runbook_url) for alert in alerts(spec)]
     group = {"name": f"{spec.namespace}.{spec.name}", "rules": rules}
-    return manifests.PROMETHEUS_RULE.manifest(
+    return manifests.PROMETHEUS_RULE.build_manifest(
         metadata=metadata.meta(spec, spec.name),
         spec={"groups": [group]},
     )
@@ -139,27 +139,27 @@ def alerts(spec: Spec) -> Iterator[Alert]:
 
 
 def _all_alerts(spec: Spec) -> Iterator[Alert]:
-    where = f"{spec.namespace}/{spec.name}"
+    deployment_name = f"{spec.namespace}/{spec.name}"
     yield from (_sentinel_availability if metadata.is_replicated(spec) else _single_availability)(
-        spec, where
+        spec, deployment_name
     )
-    yield _restart_loop(spec, where)
-    yield from _connections(spec, where)
-    yield from _append_only_file(spec, where)
-    yield from _memory(spec, where)
-    yield from _refusals(spec, where)
-    yield _volume(spec, where)
-    yield _archive(spec, where)
+    yield _restart_loop(spec, deployment_name)
+    yield from _connections(spec, deployment_name)
+    yield from _append_only_file(spec, deployment_name)
+    yield from _memory(spec, deployment_name)
+    yield from _refusals(spec, deployment_name)
+    yield _volume(spec, deployment_name)
+    yield _archive(spec, deployment_name)
     if spec.archive.store and spec.archive.prove:
-        yield _unproven(spec, where)
-    yield from _every_queue(spec, where)
-    yield from _stopped_work(spec, where)
-    yield from _uncounted_queues(spec, where)
+        yield _unproven(spec, deployment_name)
+    yield from _every_queue(spec, deployment_name)
+    yield from _stopped_work(spec, deployment_name)
+    yield from _uncounted_queues(spec, deployment_name)
     if spec.monitoring.queues:
-        yield _named_queues(spec, where)
+        yield _named_queues(spec, deployment_name)
 
 
-def _single_availability(spec: Spec, where: str) -> Iterator[Alert]:
+def _single_availability(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     up, loading = (metric(spec, f"redis_{item}") for item in ("up", "loading_dump_file"))
     yield Alert(
         # Drop `instance` so the alert keeps firing when an unresponsive pod is deleted.
@@ -167,13 +167,13 @@ def _single_availability(spec: Spec, where: str) -> Iterator[Alert]:
         f"max by (namespace, job) ({up} == 0 or {loading} == 1) or absent({up})",
         5,
         "critical",
-        f"{where} is down, or its exporter is",
+        f"{deployment_name} is down, or its exporter is",
         "For 5 minutes the server has not answered, or has been loading its data. No jobs are "
         "added or processed, unless only the exporter is down.",
     )
 
 
-def _sentinel_availability(spec: Spec, where: str) -> Iterator[Alert]:
+def _sentinel_availability(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     """Yield the alerts for a missing master, a missing replica, and a quorum on one node."""
     master = metric(spec, "redis_instance_info", 'role="master"')
     yield Alert(
@@ -181,33 +181,33 @@ def _sentinel_availability(spec: Spec, where: str) -> Iterator[Alert]:
         f"max by (namespace, job) (absent({master}))",
         1,
         "critical",
-        f"{where} has no master",
+        f"{deployment_name} has no master",
         "For a minute no server has been master, and the sentinels have not promoted one. No jobs "
         "are added or processed, unless only the exporters are down.",
     )
-    replicas, others = metric(spec, "redis_connected_slaves"), metadata.SERVERS - 1
+    replicas, expected_replicas = metric(spec, "redis_connected_slaves"), metadata.SERVERS - 1
     yield Alert(
         "RedisReplicaMissing",
-        f"max by (namespace, job) ({replicas}) < {others}",
+        f"max by (namespace, job) ({replicas}) < {expected_replicas}",
         10,
         "warning",
-        f"{where} lacks a replica",
-        f"Replicas: {{{{ $value }}}} of {others}. Without any, the master refuses new jobs, and "
+        f"{deployment_name} lacks a replica",
+        f"Replicas: {{{{ $value }}}} of {expected_replicas}. Without any, the master refuses new jobs, and "
         "nobody replaces it when it fails.",
     )
-    placed = metric(spec, "redis_up", 'node!=""')
+    up_with_node = metric(spec, "redis_up", 'node!=""')
     yield Alert(
         "RedisQuorumOnOneNode",
-        f"count by (namespace, job, node) ({placed}) >= {QUORUM}",
+        f"count by (namespace, job, node) ({up_with_node}) >= {QUORUM}",
         30,
         "warning",
-        f"most servers of {where} run on one node",
+        f"most servers of {deployment_name} run on one node",
         "Servers and sentinels on {{ $labels.node }}: {{ $value }} of "
         f"{metadata.SERVERS}. If that node is lost, no server accepts writes.",
     )
 
 
-def _restart_loop(spec: Spec, where: str) -> Alert:
+def _restart_loop(spec: Spec, deployment_name: str) -> Alert:
     runs = f"last_over_time({metric(spec, 'redis_instance_info')}[{RESTART_WINDOW}])"
     labels = "namespace, job, instance" if metadata.is_replicated(spec) else "namespace, job"
     return Alert(
@@ -215,20 +215,20 @@ def _restart_loop(spec: Spec, where: str) -> Alert:
         f"count by ({labels}) (count by ({labels}, run_id) ({runs})) > {RESTARTS + 1}",
         0,
         "critical",
-        f"{where} keeps restarting",
+        f"{deployment_name} keeps restarting",
         f"Runs of the server within {RESTART_WINDOW}: {{{{ $value }}}}. "
         "The cause will not go away by itself.",
     )
 
 
-def _connections(spec: Spec, where: str) -> Iterator[Alert]:
+def _connections(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     threshold = spec.monitoring.thresholds.connections
     yield Alert(
         "RedisConnectionsHigh",
         f"{metric(spec, 'redis_connected_clients')} > {threshold}",
         5,
         "warning",
-        f"{where} has more than {threshold} connections",
+        f"{deployment_name} has more than {threshold} connections",
         "Connections: {{ $value }}. A queue opens one and a worker two; a number that keeps "
         "growing is a leak.",
     )
@@ -237,19 +237,19 @@ def _connections(spec: Spec, where: str) -> Iterator[Alert]:
         _rises(metric(spec, "redis_rejected_connections_total")),
         0,
         "warning",
-        f"{where} rejects connections",
+        f"{deployment_name} rejects connections",
         "Connections rejected because of maxclients: about {{ $value | humanize }} within "
         f"{WINDOW}. Rejected workers process no jobs.",
     )
 
 
-def _append_only_file(spec: Spec, where: str) -> Iterator[Alert]:
+def _append_only_file(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
         "RedisAofDisabled",
         f"{metric(spec, 'redis_aof_enabled')} == 0",
         1,
         "critical",
-        f"the append-only file of {where} is off",
+        f"the append-only file of {deployment_name} is off",
         "Somebody switched appendonly off: a restart loses every write since.",
     )
     yield Alert(
@@ -257,7 +257,7 @@ def _append_only_file(spec: Spec, where: str) -> Iterator[Alert]:
         f"{metric(spec, 'redis_aof_last_write_status')} == 0",
         1,
         "critical",
-        f"{where} cannot write its append-only file and refuses writes (MISCONF)",
+        f"{deployment_name} cannot write its append-only file and refuses writes (MISCONF)",
         "The last write or fsync failed. The only complete copy of the data is in the server's "
         "memory: do not restart it until the runbook says so.",
     )
@@ -266,7 +266,7 @@ def _append_only_file(spec: Spec, where: str) -> Iterator[Alert]:
         f"{metric(spec, 'redis_aof_last_bgrewrite_status')} == 0",
         5,
         "warning",
-        f"{where} cannot rewrite its append-only file",
+        f"{deployment_name} cannot rewrite its append-only file",
         "The last rewrite failed. The file grows until one succeeds or the volume is full.",
     )
     yield Alert(
@@ -274,13 +274,13 @@ def _append_only_file(spec: Spec, where: str) -> Iterator[Alert]:
         _rises(metric(spec, "redis_aof_delayed_fsync")),
         0,
         "warning",
-        f"{where} is waiting for its disk",
+        f"{deployment_name} is waiting for its disk",
         "Writes delayed by an fsync of more than 2 s: about {{ $value | humanize }} within "
         f"{WINDOW}. A crash at such a moment loses up to 2 s, or the longest fsync plus 1 s.",
     )
 
 
-def _memory(spec: Spec, where: str) -> Iterator[Alert]:
+def _memory(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     used, limit = (metric(spec, f"redis_memory_{item}_bytes") for item in ("used", "max"))
     percent = spec.monitoring.thresholds.memory_percent
     yield Alert(
@@ -289,7 +289,7 @@ def _memory(spec: Spec, where: str) -> Iterator[Alert]:
         f"{used} / ({limit} > 0) > {percent / 100}",
         5,
         "warning",
-        f"{where} uses more than {percent} % of maxmemory",
+        f"{deployment_name} uses more than {percent} % of maxmemory",
         "Used: {{ $value | humanizePercentage }} of maxmemory, which is "
         f"{units.rounded_quantity(specs.maxmemory(spec))} in the spec. At 100 % every new job is "
         "refused.",
@@ -299,7 +299,7 @@ def _memory(spec: Spec, where: str) -> Iterator[Alert]:
         f"{limit} == 0",
         5,
         "warning",
-        f"{where} has no maxmemory",
+        f"{deployment_name} has no maxmemory",
         "The server can grow until it reaches the memory limit, where the kernel kills it.",
     )
     yield Alert(
@@ -307,20 +307,20 @@ def _memory(spec: Spec, where: str) -> Iterator[Alert]:
         _rises(metric(spec, "redis_evicted_keys_total")),
         0,
         "critical",
-        f"{where} deletes keys to stay below maxmemory",
+        f"{deployment_name} deletes keys to stay below maxmemory",
         "Keys evicted: about {{ $value | humanize }} within "
         f"{WINDOW}. Jobs may be among "
         "them: maxmemory-policy is no longer noeviction.",
     )
 
 
-def _refusals(spec: Spec, where: str) -> Iterator[Alert]:
+def _refusals(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
         "RedisOutOfMemoryErrors",
         _appears(metric(spec, "redis_errors_total", 'err="OOM"')),
         0,
         "critical",
-        f"{where} refuses writes: it is at maxmemory",
+        f"{deployment_name} refuses writes: it is at maxmemory",
         "OOM errors: about {{ $value | humanize }}. New jobs are lost unless the producer retries.",
     )
     if metadata.is_replicated(spec):  # after each failover clients briefly write to a replica
@@ -330,12 +330,12 @@ def _refusals(spec: Spec, where: str) -> Iterator[Alert]:
         _appears(metric(spec, "redis_errors_total", 'err="READONLY"')),
         0,
         "critical",
-        f"{where} refuses writes: it is a replica",
+        f"{deployment_name} refuses writes: it is a replica",
         "READONLY errors: about {{ $value | humanize }}. Somebody made it follow another server.",
     )
 
 
-def _volume(spec: Spec, where: str) -> Alert:
+def _volume(spec: Spec, deployment_name: str) -> Alert:
     claim = metadata.claim_name(spec)
     if metadata.is_replicated(spec):
         claim = "{{ $labels.persistentvolumeclaim }}"
@@ -347,13 +347,13 @@ def _volume(spec: Spec, where: str) -> Alert:
         f"{free} / {size} < {FREE_PERCENT / 100}",
         5,
         "warning",
-        f"the volume of {where} has less than {FREE_PERCENT} % free",
+        f"the volume of {deployment_name} has less than {FREE_PERCENT} % free",
         "Free: {{ $value | humanizePercentage }} of the claim "
         f"{claim}. When it is full, writes are refused.",
     )
 
 
-def _archive(spec: Spec, where: str) -> Alert:
+def _archive(spec: Spec, deployment_name: str) -> Alert:
     """Return the alert for a lagging or disconnected backup process.
 
     A backup process is expected if `archive.store` is set, or if one was connected recently.
@@ -371,7 +371,7 @@ def _archive(spec: Spec, where: str) -> Alert:
         f"({now} < {before}) or ({expected} unless {now})",
         3,
         "warning",
-        f"the archive of {where} does not get what the server writes",
+        f"the archive of {deployment_name} does not get what the server writes",
         "For 3 minutes the archiver has been more than a minute behind, or gone. What was written "
         "since is only on the server.",
     )
@@ -380,29 +380,31 @@ def _archive(spec: Spec, where: str) -> Alert:
 def unproven_seconds(spec: Spec) -> str:
     """Return PromQL for the age of the last successful test restore; needs kube-state-metrics."""
     matchers = f'{{namespace="{spec.namespace}",cronjob="{metadata.proof_name(spec)}"}}'
-    proven = f"kube_cronjob_status_last_successful_time{matchers}"
-    return f"time() - max by (namespace, cronjob) ({proven} or kube_cronjob_created{matchers})"
+    last_success = f"kube_cronjob_status_last_successful_time{matchers}"
+    return (
+        f"time() - max by (namespace, cronjob) ({last_success} or kube_cronjob_created{matchers})"
+    )
 
 
-def _unproven(spec: Spec, where: str) -> Alert:
+def _unproven(spec: Spec, deployment_name: str) -> Alert:
     return Alert(
         "RedisArchiveUnproven",
         f"{unproven_seconds(spec)} > {UNPROVEN_DAYS * 86_400}",
         5,
         "warning",
-        f"no restore of {where} has been proven for {UNPROVEN_DAYS} days",
+        f"no restore of {deployment_name} has been proven for {UNPROVEN_DAYS} days",
         "Last proven {{ $value | humanizeDuration }} ago. Whether the archive could be restored is "
         "not known.",
     )
 
 
-def _every_queue(spec: Spec, where: str) -> Iterator[Alert]:
+def _every_queue(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
         "RedisQueueNotServed",
         f"{needing_attention(spec, 'untaken')} > 0",
         5,
         "critical",
-        f"jobs are waiting in a queue of {where}, and nobody takes them",
+        f"jobs are waiting in a queue of {deployment_name}, and nobody takes them",
         "Jobs waiting in {{ $labels.queue }}: {{ $value }}. For 5 minutes no job of the queue was "
         "active: its workers are gone, or run without fetching.",
     )
@@ -411,7 +413,7 @@ def _every_queue(spec: Spec, where: str) -> Iterator[Alert]:
         f"{needing_attention(spec, 'waiting')} > 0",
         60,
         "warning",
-        f"jobs have been waiting in a queue of {where} for an hour",
+        f"jobs have been waiting in a queue of {deployment_name} for an hour",
         "Jobs waiting in {{ $labels.queue }}: {{ $value }}. The queue was never empty for an hour: "
         "it is paused, or its workers do not keep up.",
     )
@@ -420,7 +422,7 @@ def _every_queue(spec: Spec, where: str) -> Iterator[Alert]:
         f"{needing_attention(spec, 'failing')} > 0",
         5,
         "warning",
-        f"most jobs in a queue of {where} fail",
+        f"most jobs in a queue of {deployment_name} fail",
         "Jobs of {{ $labels.queue }} that failed for good within 10 minutes: {{ $value }}, more "
         "than were completed.",
     )
@@ -429,19 +431,19 @@ def _every_queue(spec: Spec, where: str) -> Iterator[Alert]:
         f"{needing_attention(spec, 'overdue')} > 0",
         5,
         "warning",
-        f"delayed jobs in a queue of {where} are overdue",
+        f"delayed jobs in a queue of {deployment_name} are overdue",
         "Delayed jobs of {{ $labels.queue }} that were due over a minute ago: {{ $value }}. Only "
         "its workers move them on.",
     )
 
 
-def _stopped_work(spec: Spec, where: str) -> Iterator[Alert]:
+def _stopped_work(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
         "RedisFlowParentsStuck",
         f"{needing_attention(spec, 'stuck')} > 0",
         5,
         "warning",
-        f"parents of flows in a queue of {where} will never run",
+        f"parents of flows in a queue of {deployment_name} will never run",
         "Parents in {{ $labels.queue }} that wait for a child that has failed or is gone: at "
         "least {{ $value }}.",
     )
@@ -450,19 +452,19 @@ def _stopped_work(spec: Spec, where: str) -> Iterator[Alert]:
         f"{needing_attention(spec, 'dead')} > 0",
         5,
         "warning",
-        f"a job scheduler in a queue of {where} has stopped",
+        f"a job scheduler in a queue of {deployment_name} has stopped",
         "Schedulers of {{ $labels.queue }} that are overdue and have no next job: {{ $value }}.",
     )
 
 
-def _uncounted_queues(spec: Spec, where: str) -> Iterator[Alert]:
+def _uncounted_queues(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     unsearched = metric(spec, "redis_script_values", 'key=~"unsearched|left out"')
     yield Alert(
         "RedisQueuesNotWatched",
         f"max by (namespace, job) ({unsearched}) > 0",
         5,
         "warning",
-        f"{where} has too many keys or queues to look at all of them",
+        f"{deployment_name} has too many keys or queues to look at all of them",
         "Not looked at: {{ $value }}. The alerts on every queue may not fire; that on "
         "monitoring.queues does.",
     )
@@ -471,19 +473,19 @@ def _uncounted_queues(spec: Spec, where: str) -> Iterator[Alert]:
         f"min by (namespace, job) ({metric(spec, 'redis_script_result')}) == 0",
         5,
         "warning",
-        f"the jobs of {where} cannot be counted",
+        f"the jobs of {deployment_name} cannot be counted",
         "A script that counts them fails, so the alerts on queues cannot fire.",
     )
 
 
-def _named_queues(spec: Spec, where: str) -> Alert:
+def _named_queues(spec: Spec, deployment_name: str) -> Alert:
     threshold = spec.monitoring.thresholds.waiting_jobs
     return Alert(
         "RedisQueueDepthHigh",
         f"{waiting_jobs(spec)} > {threshold}",
         5,
         "warning",
-        f"more than {threshold} jobs are waiting in a queue of {where}",
+        f"more than {threshold} jobs are waiting in a queue of {deployment_name}",
         "Jobs waiting in {{ $labels.queue }}: {{ $value }}, including prioritized ones and those "
         "of a paused queue.",
     )
@@ -514,10 +516,10 @@ def service_monitor(spec: Spec) -> Manifest:
     `job` is set to the deployment name and `instance` to the pod name, so that series continue when
     a pod is replaced. Replicated deployments also get a `node` label.
     """
-    copied = {"instance": "__meta_kubernetes_pod_name"}
+    source_labels = {"instance": "__meta_kubernetes_pod_name"}
     if metadata.is_replicated(spec):
-        copied["node"] = "__meta_kubernetes_pod_node_name"
-    return manifests.SERVICE_MONITOR.manifest(
+        source_labels["node"] = "__meta_kubernetes_pod_node_name"
+    return manifests.SERVICE_MONITOR.build_manifest(
         metadata=metadata.meta(spec, spec.name),
         spec={
             "selector": {"matchLabels": metadata.labels(spec, metadata.HEADLESS)},
@@ -530,7 +532,7 @@ def service_monitor(spec: Spec) -> Manifest:
                         {"action": "replace", "targetLabel": "job", "replacement": spec.name},
                         *(
                             {"action": "replace", "sourceLabels": [source], "targetLabel": label}
-                            for label, source in copied.items()
+                            for label, source in source_labels.items()
                         ),
                     ],
                 }

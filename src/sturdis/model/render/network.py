@@ -16,7 +16,7 @@ def namespace(spec: Spec) -> Manifest:
     Argo CD never deletes it, since it contains the claim with the data.
     """
     level = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
-    return manifests.NAMESPACE.manifest(
+    return manifests.NAMESPACE.build_manifest(
         metadata={
             "name": spec.namespace,
             "labels": {metadata.MANAGED_BY: metadata.MANAGER, **level, **spec.labels},
@@ -45,7 +45,7 @@ def service(spec: Spec) -> Manifest:
         routing["internalTrafficPolicy"] = "Local"
     elif spec.proxy.same_node:
         routing["trafficDistribution"] = "PreferSameNode"
-    return manifests.SERVICE.manifest(
+    return manifests.SERVICE.build_manifest(
         metadata=metadata.meta(spec, spec.name),
         spec={"type": "ClusterIP", **routing},
     )
@@ -67,9 +67,9 @@ def _to_pod(spec: Spec, selector: dict[str, str], name: str, component: str = ""
     have to reach each other before they can become ready.
     """
     # kube-score does not know the pod-name label that the StatefulSet controller adds.
-    ignored = {} if metadata.is_plain(spec) else {"kube-score/ignore": "service-targets-pod"}
-    return manifests.SERVICE.manifest(
-        metadata=metadata.meta(spec, name, component=component, annotations=ignored),
+    annotations = {} if metadata.is_plain(spec) else {"kube-score/ignore": "service-targets-pod"}
+    return manifests.SERVICE.build_manifest(
+        metadata=metadata.meta(spec, name, component=component, annotations=annotations),
         spec={
             "type": "ClusterIP",
             "publishNotReadyAddresses": True,
@@ -81,7 +81,7 @@ def _to_pod(spec: Spec, selector: dict[str, str], name: str, component: str = ""
 
 def headless_service(spec: Spec) -> Manifest:
     """Return the headless Service for pod DNS names and metrics. It includes unready pods."""
-    return manifests.SERVICE.manifest(
+    return manifests.SERVICE.build_manifest(
         metadata=metadata.meta(spec, metadata.headless_name(spec), component=metadata.HEADLESS),
         spec={
             "type": "ClusterIP",
@@ -105,32 +105,32 @@ PROMETHEUS = {"app.kubernetes.io/name": "prometheus"}
 
 def clients(spec: Spec) -> list[Manifest]:
     """Return the NetworkPolicy peers: pods with the client label in the allowed namespaces."""
-    labelled = {"podSelector": {"matchLabels": metadata.client_label(spec)}}
-    others = (
-        {"namespaceSelector": {"matchLabels": {NAMESPACE_LABEL: name}}} | labelled
+    client_pods = {"podSelector": {"matchLabels": metadata.client_label(spec)}}
+    other_namespaces = (
+        {"namespaceSelector": {"matchLabels": {NAMESPACE_LABEL: name}}} | client_pods
         for name in spec.access.client_namespaces
     )
-    return [labelled, *others]
+    return [client_pods, *other_namespaces]
 
 
 def ingress_policy(meta: Manifest, pods: Mapping[str, str], *rules: Manifest) -> Manifest:
     """Return a NetworkPolicy that restricts ingress for the selected pods to `rules`."""
     policy = {"podSelector": {"matchLabels": pods}, "policyTypes": ["Ingress"]}
     ingress = {"ingress": list(rules)} if rules else {}
-    return manifests.NETWORK_POLICY.manifest(metadata=meta, spec=policy | ingress)
+    return manifests.NETWORK_POLICY.build_manifest(metadata=meta, spec=policy | ingress)
 
 
 def network_policy(spec: Spec) -> Manifest:
     """Return the NetworkPolicy that allows client connections and Prometheus scrapes."""
-    admitted = clients(spec)
+    peers = clients(spec)
     if metadata.is_replicated(spec):
-        admitted.append({"podSelector": {"matchLabels": metadata.selector(spec)}})
+        peers.append({"podSelector": {"matchLabels": metadata.selector(spec)}})
     prometheus = {"namespaceSelector": {}, "podSelector": {"matchLabels": PROMETHEUS}}
     ports = [{"protocol": "TCP", "port": entry["name"]} for entry in client_ports(spec)]
     return ingress_policy(
         metadata.meta(spec, spec.name),
         metadata.selector(spec),
-        {"from": admitted, "ports": ports},
+        {"from": peers, "ports": ports},
         {"from": [prometheus], "ports": [{"protocol": "TCP", "port": "metrics"}]},
         *([_from_archive(spec)] if spec.archive.store else []),
     )
@@ -153,9 +153,11 @@ def access_warnings(spec: Spec) -> Iterator[str]:
             f"which `{sturdis()} apply` creates"
         )
     elif spec.access.password_secret is None:
-        reached = "every pod with its client label" if spec.access.network_policy else "every pod"
+        allowed_pods = (
+            "every pod with its client label" if spec.access.network_policy else "every pod"
+        )
         yield (
-            f"{spec.name} has no password, so {reached} can read and delete all jobs\n"
+            f"{spec.name} has no password, so {allowed_pods} can read and delete all jobs\n"
             f"to require a password, set access: {{passwordSecret: NAME}} in sturdis.yaml"
         )
 

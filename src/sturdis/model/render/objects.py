@@ -140,7 +140,7 @@ NAME = "longhorn-replicated"
 
 def storage_class() -> Manifest:
     """Return a StorageClass with three replicas, volume expansion and the Retain policy."""
-    return manifests.STORAGE_CLASS.manifest(
+    return manifests.STORAGE_CLASS.build_manifest(
         metadata={"name": NAME},
         provisioner="driver.longhorn.io",
         allowVolumeExpansion=True,
@@ -271,11 +271,13 @@ def is_guarded(place: ClusterDeployment, pod: Manifest, config: "LiveObject") ->
         pod: Its pod.
         config: The ConfigMap that is mounted into the pod.
     """
-    wanted = next((item["data"] for item in place.wanted if ref_of(item) == place.config), None)
-    if wanted is None:  # the plain profile
+    desired_data = next(
+        (item["data"] for item in place.wanted if ref_of(item) == place.config), None
+    )
+    if desired_data is None:  # the plain profile
         return False
-    live = config.get("data", {}) if isinstance(config, dict) else {}
-    has_same_script = live.get(workload.START) == wanted[workload.START]
+    live_data = config.get("data", {}) if isinstance(config, dict) else {}
+    has_same_script = live_data.get(workload.START) == desired_data[workload.START]
     return bool(has_same_script and runs_rendered_command(place.wanted, pod))
 
 

@@ -78,7 +78,7 @@ def _omissions(spec: Spec) -> Iterator[str]:
         "board": spec.monitoring.board.image,
         "watch": spec.monitoring.watch.secret,
     }
-    if omitted := [name for name, is_wanted in features.items() if is_wanted]:
+    if omitted := [name for name, is_enabled in features.items() if is_enabled]:
         yield f"not rendered for these servers: {', '.join(omitted)}"
     if dropped := [key for key in spec.labels if key in OPERATOR_LABELS]:
         yield f"labels that belong to the operator are left out: {', '.join(dropped)}"
@@ -229,7 +229,7 @@ def redis_operator(spec: Spec) -> OperatorResources:
     """
     _refuse_unsupported(spec, "operator")
     name = f"{spec.name}-replication"
-    config = manifests.CONFIG_MAP.manifest(
+    config = manifests.CONFIG_MAP.build_manifest(
         metadata=_metadata(spec, f"{name}-config"),
         data={CONFIG_KEY: additional_config(spec), RESUME_KEY: RESUME},
     )
@@ -469,7 +469,7 @@ def dragonfly(spec: Spec) -> OperatorResources:
             f"the Secret {_secret(spec)} with the key {metadata.PASSWORD_KEY} must exist first",
         ),
         objects=(
-            manifests.CONFIG_MAP.manifest(
+            manifests.CONFIG_MAP.build_manifest(
                 metadata=_metadata(spec, probes["name"]),
                 data={"liveness-check.sh": ANSWERS},
             ),

@@ -145,8 +145,8 @@ def _with_probe_comments(probe: re.Match[str]) -> str:
         "readiness": f"mark the pod as not ready after {seconds}s",
     }[probe["kind"]]
     comments = _PING_COMMENTS[probe["kind"]] if "ping" in probe["action"] else ()
-    above = "".join(f"{probe['indent']}# {comment}\n" for comment in comments)
-    return f"{above}{probe[0]}  # {threshold_comment}"
+    header = "".join(f"{probe['indent']}# {comment}\n" for comment in comments)
+    return f"{header}{probe[0]}  # {threshold_comment}"
 
 
 def _with_users(server: str) -> str:

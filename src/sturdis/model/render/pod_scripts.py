@@ -81,13 +81,13 @@ def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
     users = f"{script_part('access.sh')}{_write_acl()}" if spec.access.password_secret else ""
     parts = [*map(script_part, ("refuse.sh", "server.sh")), users]
     parts += map(script_part, ("folder.sh", "guard.sh", "topology.sh"))
-    alone = "".join(map(script_part, ("alone.sh", "start.sh")))
+    standalone_script = "".join(map(script_part, ("alone.sh", "start.sh")))
     if metadata.is_replicated(spec):
         values = chain(values, _sentinel_values(spec, paths))
-        parts.append(_IN_EARLIER_POD % alone)
+        parts.append(_IN_EARLIER_POD % standalone_script)
         parts += map(script_part, ("addresses.sh", "left_over.sh", *OF_MEMBERS, "master.sh"))
     else:
-        parts.append(alone)
+        parts.append(standalone_script)
     return f"{head}{_assignments(values)}{''.join(parts)}"
 
 
@@ -147,7 +147,7 @@ NEEDED = (
 
 def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_POD) -> str:
     """Return `restore.sh`, a POSIX shell script that exits once the server can start."""
-    with_users = spec.access.password_secret is not None
+    has_password = spec.access.password_secret is not None
     values = [(name, value) for name, value in _values(spec, paths) if name in NEEDED]
     values += [
         ("work", f"{paths.data}/restored"),
@@ -162,7 +162,7 @@ def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_
         ("master_name", metadata.master_name(spec) if metadata.is_replicated(spec) else ""),
         ("archive_log", f"kubectl -n {spec.namespace} logs deployment/{archive_name(spec)}"),
     ]
-    users = f"{script_part('access.sh')}{_write_acl()}" if with_users else ""
+    users = f"{script_part('access.sh')}{_write_acl()}" if has_password else ""
     parts = (*map(script_part, ("refuse.sh", "server.sh")), users, script_part("restore.sh"))
     return (
         "# Written by sturdis; edit the spec, not this file.\n"
@@ -292,13 +292,13 @@ def _quoted(value: str) -> str:
 
 def _rdb_of_releases() -> Iterator[str]:
     """Yield the product, version and newest RDB format of each server version, in order."""
-    for product, releases in servers.NEWEST_RDB.items():
-        for release, newest in releases:
-            yield f"{product} {_number(release)} {newest}"
+    for product, versions in servers.NEWEST_RDB.items():
+        for version, rdb_version in versions:
+            yield f"{product} {_number(version)} {rdb_version}"
 
 
-def _number(release: tuple[int, ...]) -> int:
-    major, minor = release
+def _number(version: tuple[int, ...]) -> int:
+    major, minor = version
     return major * 1000 + minor
 
 
@@ -369,17 +369,17 @@ def probe_script(
         longest_script: Seconds for which the sentinels let a master be busy.
     """
     script = script_part("probe.sh")
-    assigned = ""
+    assignments = ""
     if certificate:
         before, ping, rest = script.partition(PING)
         script = f"{before}{script_part('certificate.sh')}{ping}{rest}"
-        assigned = f"certificate={certificate}\nread_certificate={run_folder}/certificate\n"
+        assignments = f"certificate={certificate}\nread_certificate={run_folder}/certificate\n"
     if master_name:
         before, loop, rest = script.partition(JUDGE)
         parts = map(script_part, (*OF_MEMBERS, "duties.sh", "replica.sh"))
         script = f"{before}{''.join(parts)}{loop}{rest}"
-        assigned += _assignments(_values_of_members(metadata.DATA_FOLDER, run_folder, port))
-        assigned += _assignments(_values_of_duties(master_name, run_folder, longest_script))
+        assignments += _assignments(_values_of_members(metadata.DATA_FOLDER, run_folder, port))
+        assignments += _assignments(_values_of_duties(master_name, run_folder, longest_script))
     ready = " ".join(reply.lstrip("+-") for reply in liveness.READY)
     return (
         "# Written by sturdis; edit the spec, not this file.\n"
@@ -388,7 +388,7 @@ def probe_script(
         f"port={f'${{2:-{port}}}' if master_name else port}\n"
         f"seconds={round(liveness.PROBE_SECONDS) - KUBELET_MARGIN}\n"
         f"ready_replies='{ready}'\n"
-        f"{assigned}{script}"
+        f"{assignments}{script}"
     )
 
 
@@ -472,5 +472,5 @@ def every_queue_script() -> str:
 def _lua_quoted(text: str) -> str:
     """Return a string literal of Lua 5.1, with all but printable ASCII escaped."""
     plain = {byte for byte in range(0x20, 0x7F) if chr(byte) not in '"\\'}
-    written = (chr(byte) if byte in plain else f"\\{byte:03d}" for byte in text.encode())
-    return f'"{"".join(written)}"'
+    escaped_chars = (chr(byte) if byte in plain else f"\\{byte:03d}" for byte in text.encode())
+    return f'"{"".join(escaped_chars)}"'

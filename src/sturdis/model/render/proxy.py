@@ -49,8 +49,8 @@ def objects(spec: Spec) -> dict[str, Manifest]:
     if not spec.proxy.every_node:  # a drain leaves the pods of a DaemonSet alone
         # Not maxUnavailable: Kubernetes cannot compute that while a former DaemonSet has pods,
         # and Argo CD would then never remove the DaemonSet.
-        needed = spec.proxy.replicas - 1
-        budget = {"minAvailable": needed, "selector": {"matchLabels": selector(spec)}}
+        min_available = spec.proxy.replicas - 1
+        budget = {"minAvailable": min_available, "selector": {"matchLabels": selector(spec)}}
         by_file["proxy-poddisruptionbudget.yaml"] = _object(
             spec, manifests.DISRUPTION_BUDGET, spec=budget
         )
@@ -60,7 +60,7 @@ def objects(spec: Spec) -> dict[str, Manifest]:
 
 
 def _object(spec: Spec, kind: manifests.Kind, /, **fields: Manifest) -> Manifest:
-    return kind.manifest(metadata=metadata.meta(spec, name(spec))) | fields
+    return kind.build_manifest(metadata=metadata.meta(spec, name(spec))) | fields
 
 
 def _network_policy(spec: Spec) -> Manifest:
@@ -113,9 +113,9 @@ def _placement(spec: Spec) -> Manifest:
     if not spec.proxy.every_node:
         return companions.placement(spec, (100, selector(spec)), (20, metadata.selector(spec)))
     # The DaemonSet must run on every node where a client may run, tainted or not.
-    anywhere = replace(spec.pod, affinity={})
+    pod_without_affinity = replace(spec.pod, affinity={})
     linux = {"kubernetes.io/os": "linux"}
-    return workload.placement(anywhere) | {
+    return workload.placement(pod_without_affinity) | {
         "nodeSelector": linux,
         "tolerations": [{"operator": "Exists"}],
     }
@@ -164,15 +164,17 @@ def _variables(spec: Spec) -> Iterator[Manifest]:
 
 
 def _scanner_annotations(spec: Spec) -> dict[str, str]:
-    broken = [workload.PULLED_ONCE]
+    skipped_rules = [workload.PULLED_ONCE]
     if metadata.is_replicated(spec):
-        broken.append(
+        skipped_rules.append(
             ("CKV_K8S_35", "HAProxy's checks can take a password only from the environment.")
         )
     if spec.pod.cpu_limit is None:
-        broken.append(("CKV_K8S_11", "A CPU limit would throttle every client."))
+        skipped_rules.append(("CKV_K8S_11", "A CPU limit would throttle every client."))
     if "@" not in (spec.proxy.image or ""):
-        broken.append(("CKV_K8S_43", "Each tag is one release; proxy.image accepts a digest."))
+        skipped_rules.append(
+            ("CKV_K8S_43", "Each tag is one release; proxy.image accepts a digest.")
+        )
     if not spec.access.network_policy:
-        broken.append(("CKV2_K8S_6", "Set access.networkPolicy to restrict access."))
-    return workload.scanner_annotations(broken) | {"kube-score/ignore": ",".join(KUBE_SCORE)}
+        skipped_rules.append(("CKV2_K8S_6", "Set access.networkPolicy to restrict access."))
+    return workload.scanner_annotations(skipped_rules) | {"kube-score/ignore": ",".join(KUBE_SCORE)}

@@ -104,16 +104,16 @@ def directives(spec: specs.Spec, place: ServerSetup) -> Iterator[Directive]:
         yield from _replication(place.replication, place.password)
 
 
-def _network(place: ServerSetup) -> Iterator[Directive]:
+def _network(setup: ServerSetup) -> Iterator[Directive]:
     yield Directive(
         "bind",
-        tuple(place.bind.split()),
+        tuple(setup.bind.split()),
         "Addresses to listen on: only those of this machine, unless the server runs in a pod.",
         "redis.conf of Redis 7.0, NETWORK",
     )
     yield Directive(
         "port",
-        (str(place.port),),
+        (str(setup.port),),
         "BullMQ's clients expect 6379.",
         "IANA, service redis",
     )
@@ -124,22 +124,22 @@ def _network(place: ServerSetup) -> Iterator[Directive]:
         "bind, by a password, or by a NetworkPolicy.",
         "docs/decisions/clients.md#open-by-default",
     )
-    if place.password is not None:
+    if setup.password is not None:
         yield Directive(
             "requirepass",
-            (place.password,),
+            (setup.password,),
             "Clients must know the password, since other machines may reach the server.",
             "docs/decisions/clients.md#open-by-default",
         )
-    if place.socket:
+    if setup.socket:
         yield Directive(
             "unixsocket",
-            (place.socket,),
+            (setup.socket,),
             "Sturdis gives the password here, where no other user can listen in its place.",
             "docs/decisions/clients.md#tls-and-passwords",
         )
-    if place.certificate:
-        yield from _tls(place.certificate)
+    if setup.certificate:
+        yield from _tls(setup.certificate)
     yield Directive(
         "timeout",
         ("0",),
@@ -169,10 +169,10 @@ def _tls(folder: str) -> Iterator[Directive]:
     )
 
 
-def _append_only_file(spec: specs.Spec, place: ServerSetup) -> Iterator[Directive]:
+def _append_only_file(spec: specs.Spec, setup: ServerSetup) -> Iterator[Directive]:
     yield Directive(
         "dir",
-        (place.folder,),
+        (setup.folder,),
         "Contains appendonlydir/, with the parts of the append-only file and their manifest.",
         "Redis persistence guide, Append-only file",
     )
@@ -236,11 +236,11 @@ def _snapshots_and_shutdown() -> Iterator[Directive]:
 
 
 def _memory(spec: specs.Spec) -> Iterator[Directive]:
-    data, limit = specs.maxmemory(spec), specs.memory_limit(spec)
+    max_bytes, limit = specs.maxmemory(spec), specs.memory_limit(spec)
     yield Directive(
         "maxmemory",
-        (str(data),),
-        f"{rounded_quantity(data)} of data in a limit of {rounded_quantity(limit)}: the rest is "
+        (str(max_bytes),),
+        f"{rounded_quantity(max_bytes)} of data in a limit of {rounded_quantity(limit)}: the rest is "
         "for copy-on-write during a rewrite. Without maxmemory the server would grow until the "
         "kernel kills it.",
         "docs/decisions/persistence.md#memory-limit; spec memory.limit, memory.maxmemory",

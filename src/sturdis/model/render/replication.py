@@ -100,7 +100,7 @@ def _identity(spec: Spec, number: int) -> str:
 
 def disruption_budget(spec: Spec) -> Manifest:
     """Return a PodDisruptionBudget that lets node drains evict only one pod at a time."""
-    return DISRUPTION_BUDGET.manifest(
+    return DISRUPTION_BUDGET.build_manifest(
         metadata=metadata.meta(spec, spec.name),
         spec={"maxUnavailable": 1, "selector": {"matchLabels": metadata.selector(spec)}},
     )

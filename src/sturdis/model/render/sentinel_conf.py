@@ -79,13 +79,18 @@ def server_conf(spec: Spec, setup: ServerSetup) -> str:
     text = redis_conf.redis_conf(spec, setup)
     if setup.replication is None:
         return text
-    longest = specs.longest_script(spec)
+    max_script_seconds = specs.longest_script(spec)
     source = "docs/decisions/sentinel.md#long-scripts; spec failover.longestScriptSeconds"
-    busy = "Clients and the proxy's checks wait for a long script, instead of getting BUSY."
+    busy_reason = "Clients and the proxy's checks wait for a long script, instead of getting BUSY."
     limits = (
-        _directive("busy-reply-threshold", f"{down_after(longest)}", busy, source),
         _directive(
-            "repl-timeout", f"{REPL_TIMEOUT + longest}", "Replicas wait for it too.", source
+            "busy-reply-threshold", f"{down_after(max_script_seconds)}", busy_reason, source
+        ),
+        _directive(
+            "repl-timeout",
+            f"{REPL_TIMEOUT + max_script_seconds}",
+            "Replicas wait for it too.",
+            source,
         ),
     )
     return "\n".join((text, *map(str, limits)))
@@ -176,9 +181,9 @@ class KnownMaster(Struct, frozen=True, order=True):
 
 def known_master(text: str, name: str) -> KnownMaster | None:
     """Return the master recorded in a sentinel.conf, or None if there is none."""
-    word = re.escape(name)
-    monitor = re.search(rf"^sentinel monitor \"?{word}\"? \S+ (\d+) ", text, re.MULTILINE)
-    epoch = re.search(rf"^sentinel config-epoch \"?{word}\"? (\d+)", text, re.MULTILINE)
+    escaped_name = re.escape(name)
+    monitor = re.search(rf"^sentinel monitor \"?{escaped_name}\"? \S+ (\d+) ", text, re.MULTILINE)
+    epoch = re.search(rf"^sentinel config-epoch \"?{escaped_name}\"? (\d+)", text, re.MULTILINE)
     if monitor is None:
         return None
     return KnownMaster(int(epoch[1]) if epoch else 0, int(monitor[1]))

@@ -94,7 +94,7 @@ def pod(
     volumes = [{"name": volume, "emptyDir": {}} for volume in folders]
     # The archiver's Service and ReplicaSet must not select it.
     name_label = {"app.kubernetes.io/name": f"{archiver['metadata']['name']}-{CONTAINER}"}
-    return POD.manifest(
+    return POD.build_manifest(
         metadata={
             "name": name,
             "namespace": archiver["metadata"]["namespace"],

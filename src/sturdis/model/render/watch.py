@@ -28,15 +28,15 @@ def name(spec: Spec) -> str:
 
 def arguments(spec: Spec, target: str, host: str) -> list[str]:
     """Return the arguments of `sturdis watch`, with the status page listening on `host`."""
-    every = f"{units.parse_duration(spec.monitoring.watch.every):g}s"
+    interval = f"{units.parse_duration(spec.monitoring.watch.every):g}s"
     store = ("--archive", spec.archive.store) if spec.archive.store else ()
-    ignored = (f"--ignore={rule}" for rule in spec.ignore)
-    expected = (f"--expect={statement}" for statement in spec.expect)
-    options = ("--every", every, "--state", STATE, "--listen", f"{host}:{PORT}")
+    ignore_args = (f"--ignore={rule}" for rule in spec.ignore)
+    expect_args = (f"--expect={statement}" for statement in spec.expect)
+    options = ("--every", interval, "--state", STATE, "--listen", f"{host}:{PORT}")
     watch, board = spec.monitoring.watch, spec.monitoring.board
     labels = {"--name": watch.name, "--link": watch.url, "--board": board.url}
-    labelled = (f"{option}={value}" for option, value in labels.items() if value)
-    return ["watch", target, *options, *labelled, *store, *ignored, *expected]
+    label_args = (f"{option}={value}" for option, value in labels.items() if value)
+    return ["watch", target, *options, *label_args, *store, *ignore_args, *expect_args]
 
 
 def objects(spec: Spec) -> dict[str, Manifest]:
@@ -52,8 +52,8 @@ def _network_policy(spec: Spec) -> Manifest:
 
 def _deployment(spec: Spec) -> Manifest:
     """Return the Deployment. The old pod stops first, so that no message is sent twice."""
-    skipped = workload.scanner_annotations(_scanner_exceptions(spec))
-    meta = metadata.meta(spec, name(spec), component=COMPONENT, annotations=skipped)
+    annotations = workload.scanner_annotations(_scanner_exceptions(spec))
+    meta = metadata.meta(spec, name(spec), component=COMPONENT, annotations=annotations)
     return companions.one_pod(spec, meta, metadata.selector_of(name(spec)), _pod(spec))
 
 
@@ -61,8 +61,8 @@ def container(spec: Spec) -> Manifest:
     """Return the container, which uses the same credentials as the backup process."""
     target = archive.sentinels(spec) if metadata.is_replicated(spec) else archive.server(spec)
     # Allocate a terminal, because commands that modify jobs prompt for confirmation.
-    words = ("exec", "-it", f"deployment/{name(spec)}", "--", "sturdis")
-    command = PLAIN.kubectl(*words, namespace=spec.namespace)
+    kubectl_args = ("exec", "-it", f"deployment/{name(spec)}", "--", "sturdis")
+    command = PLAIN.kubectl(*kubectl_args, namespace=spec.namespace)
     advice = {COMMAND: command, POD_NAMESPACE: spec.namespace}
     variables = [{"name": key, "value": value} for key, value in advice.items()]
     access = archive.environment(spec)
@@ -72,7 +72,7 @@ def container(spec: Spec) -> Manifest:
         "image": spec.tools.image,
         # The dashboard needs no password on loopback, where only `kubectl port-forward` can reach
         # it.
-        "args": [word.replace("$", "$$") for word in arguments(spec, target, "127.0.0.1")],
+        "args": [arg.replace("$", "$$") for arg in arguments(spec, target, "127.0.0.1")],
         "env": [*access.get("env", ()), *variables],
         "envFrom": [*access.get("envFrom", ()), urls],
         "resources": {

@@ -82,11 +82,11 @@ def config_map(spec: Spec) -> Manifest:
         files |= replication.sentinel_confs(spec)
     if spec.archive.store:
         host = f"{pod_scripts.archive_name(spec)}.{spec.namespace}.svc"
-        place = ArchivePlace(host, ARCHIVE_PORT, RESTORE_PORT)
-        files[RESTORE] = pod_scripts.restore_script(spec, place)
+        endpoint = ArchivePlace(host, ARCHIVE_PORT, RESTORE_PORT)
+        files[RESTORE] = pod_scripts.restore_script(spec, endpoint)
     if spec.monitoring.queues:
         files[pod_scripts.FILE] = pod_scripts.queue_script(spec)
-    return manifests.CONFIG_MAP.manifest(metadata=metadata.meta(spec, name(spec)), data=files)
+    return manifests.CONFIG_MAP.build_manifest(metadata=metadata.meta(spec, name(spec)), data=files)
 
 
 COMMENTS = {
@@ -202,7 +202,7 @@ def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
             broken_rules(spec)
         )
         pod_annotations = {CONFIG_DIGEST: config_digest(config)} | pod_annotations
-    return manifests.STATEFUL_SET.manifest(
+    return manifests.STATEFUL_SET.build_manifest(
         metadata=metadata.meta(spec, spec.name, annotations=annotations),
         spec={
             "replicas": len(metadata.pod_numbers(spec)),
@@ -231,12 +231,12 @@ def stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
 def has_start_script(manifest: Manifest) -> bool:
     """Return whether the server of a pod or StatefulSet is started by the full profile's script."""
     script = f"{metadata.CONFIG_FOLDER}/{START}"
-    return any(script in word for word in _command_words(manifest))
+    return any(script in arg for arg in _command_words(manifest))
 
 
 def loads_twice(manifest: Manifest) -> bool:
     """Return whether a pod or StatefulSet preloads a truncated AOF before accepting clients."""
-    return any(plain.SOCKET in word for word in _command_words(manifest))
+    return any(plain.SOCKET in arg for arg in _command_words(manifest))
 
 
 def survives_torn_write(manifest: Manifest) -> bool:
@@ -533,7 +533,7 @@ def from_secret(variable: str, secret: str, key: str, *, optional: bool = False)
 def _claim_templates(spec: Spec) -> Manifest:
     """Return the claim's template, with the defaults that Argo CD would otherwise see as drift."""
     class_name = specs.storage_class(spec)
-    template = manifests.CLAIM.manifest(
+    template = manifests.CLAIM.build_manifest(
         metadata={"name": "data", "labels": metadata.selector(spec)},
         spec={
             "accessModes": ["ReadWriteOnce"],

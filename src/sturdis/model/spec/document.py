@@ -54,7 +54,7 @@ def read(text: str, kind: str, *, source: str) -> tuple[Text, list[Problem]]:
             f"{KEY}: must be the version of the file format; set it to {formats.FIRST}, or remove "
             "it"
         )
-        return parsed, [Problem(parsed.line((KEY,)), what)]
+        return parsed, [Problem(parsed.get_line_number((KEY,)), what)]
     return Text({key: value for key, value in parsed.plain.items() if key != KEY}, parsed.node), []
 
 
@@ -63,5 +63,7 @@ def _version(parsed: Text, text: str) -> int | None:
     if not isinstance(parsed.node, yaml.MappingNode):  # a newer format may allow more of YAML
         line = _VERSION_LINE.search(text)
         return int(line[1]) if line else None
-    written = next((str(value.value) for key, value in parsed.node.value if key.value == KEY), "")
-    return int(written) if re.fullmatch(_VERSION, written) else None
+    raw_version = next(
+        (str(value.value) for key, value in parsed.node.value if key.value == KEY), ""
+    )
+    return int(raw_version) if re.fullmatch(_VERSION, raw_version) else None

@@ -73,7 +73,7 @@ class Deployment(Struct, frozen=True):
     spec: Spec
     origins: Mapping[Path, ValueOrigin]
 
-    def written(self, path: Path) -> tuple[ValueOrigin, Path] | None:
+    def find_origin(self, path: Path) -> tuple[ValueOrigin, Path] | None:
         """Return the origin of the value at `path`, and the value's path in the file.
 
         A list item has the same origin as the list that contains it.
@@ -91,9 +91,12 @@ def base(text: Text) -> Deployment:
     Raises:
         msgspec.ValidationError: `text` does not match `whole`.
     """
-    written = _without(text.plain, KEY)
-    origins = {path: ValueOrigin(path, text.line(path)) for path, _value in leaves(written)}
-    return Deployment(msgspec.convert(written, Spec), origins)
+    explicit_values = _without(text.plain, KEY)
+    origins = {
+        path: ValueOrigin(path, text.get_line_number(path))
+        for path, _value in leaves(explicit_values)
+    }
+    return Deployment(msgspec.convert(explicit_values, Spec), origins)
 
 
 def environments(text: Text) -> Mapping[str, Deployment]:
@@ -129,26 +132,30 @@ def _defaults(text: Text, name: str) -> Tree:
 
 def _values(text: Text, name: str, default: Tree) -> Tree:
     """Return all values of an environment with these defaults."""
-    written: Tree = text.plain.get(KEY, {}).get(name, {})
-    return _merged(_merged(default, _from_base(text, written)), _pruned(written, None))
+    explicit_values: Tree = text.plain.get(KEY, {}).get(name, {})
+    return _merged(
+        _merged(default, _from_base(text, explicit_values)), _pruned(explicit_values, None)
+    )
 
 
-def _from_base(text: Text, written: Tree) -> Tree:
+def _from_base(text: Text, explicit_values: Tree) -> Tree:
     """Return the values of the base that an environment does not remove."""
-    removed = {path for path, value in leaves(written) if value is None}
+    removed = {path for path, value in leaves(explicit_values) if value is None}
     return _pruned(_without(text.plain, KEY), removed)
 
 
 def _environment(text: Text, name: str) -> Deployment:
-    written: Tree = text.plain.get(KEY, {}).get(name, {})
-    own, default = dict(leaves(written)), _defaults(text, name)
-    from_base = _from_base(text, written)
+    explicit_values: Tree = text.plain.get(KEY, {}).get(name, {})
+    overrides, default = dict(leaves(explicit_values)), _defaults(text, name)
+    from_base = _from_base(text, explicit_values)
     origins = {path: ValueOrigin(path, 0, name) for path, _value in leaves(default)}
-    origins |= {path: ValueOrigin(path, text.line(path)) for path, _value in leaves(from_base)}
-    for path, value in own.items():
+    origins |= {
+        path: ValueOrigin(path, text.get_line_number(path)) for path, _value in leaves(from_base)
+    }
+    for path, value in overrides.items():
         if value is not None or path in NULL_IS_A_VALUE:
             whole_path = (KEY, name, *path)
-            origins[path] = ValueOrigin(whole_path, text.line(whole_path), name)
+            origins[path] = ValueOrigin(whole_path, text.get_line_number(whole_path), name)
     return Deployment(msgspec.convert(_values(text, name, default), Spec), origins)
 
 
@@ -172,13 +179,13 @@ def _merged(defaults: Tree, overrides: Tree) -> dict[str, Any]:
     return merged
 
 
-def _unwritten(default: Tree, written: Tree) -> dict[str, Any]:
+def _unwritten(default: Tree, explicit_values: Tree) -> dict[str, Any]:
     """Return the defaults that the file does not override."""
     remaining = {}
     for key, value in default.items():
         if isinstance(value, Mapping):
-            remaining[key] = _unwritten(value, written.get(key, {}))
-        elif key not in written:
+            remaining[key] = _unwritten(value, explicit_values.get(key, {}))
+        elif key not in explicit_values:
             remaining[key] = value
     return remaining
 
@@ -190,13 +197,13 @@ def _pruned(tree: Tree, paths: set[Path] | None, path: Path = ()) -> dict[str, A
     """
     remaining = {}
     for key, value in tree.items():
-        here = (*path, key)
+        key_path = (*path, key)
         if isinstance(value, Mapping):
-            remaining[key] = _pruned(value, paths, here)
+            remaining[key] = _pruned(value, paths, key_path)
         elif paths is None:
-            if value is not None or here in NULL_IS_A_VALUE:
+            if value is not None or key_path in NULL_IS_A_VALUE:
                 remaining[key] = value
-        elif here not in paths:
+        elif key_path not in paths:
             remaining[key] = value
     return remaining
 
@@ -210,10 +217,10 @@ def whole() -> type[msgspec.Struct]:
     """Return the type of a sturdis.yaml: a spec with environments and a format version."""
     name = Annotated[str, Meta(pattern=forms.DNS_LABEL)]
     by_name = GenericAlias(dict, (name, _overlay_of(Spec)))
-    described = Meta(description=DESCRIPTION, extra_json_schema={"default": DEFAULTS})
+    description = Meta(description=DESCRIPTION, extra_json_schema={"default": DEFAULTS})
     version = Meta(ge=formats.FIRST, le=formats.FIRST, description=_FORMAT_DESCRIPTION)
     fields = [
-        (KEY, Annotated[by_name, described] | UnsetType, UNSET),
+        (KEY, Annotated[by_name, description] | UnsetType, UNSET),
         (document.KEY, Annotated[int, version] | UnsetType, UNSET),
     ]
     return msgspec.defstruct(
@@ -225,12 +232,14 @@ def _overlay_of(section: type[msgspec.Struct], path: Path = ()) -> type[msgspec.
     """Build the override type for `section`, in which keys are optional and nullable."""
     fields = []
     for field in msgspec.structs.fields(section):
-        here = (*path, field.encode_name)
-        if here in SAME_EVERYWHERE:
+        key_path = (*path, field.encode_name)
+        if key_path in SAME_EVERYWHERE:
             continue
         inner = section_of(field.type)
-        meaning = field.type.__metadata__[-1]
-        kind = Annotated[_overlay_of(inner, here), meaning] if inner else _or_null(field.type)
+        field_meta = field.type.__metadata__[-1]
+        kind = (
+            Annotated[_overlay_of(inner, key_path), field_meta] if inner else _or_null(field.type)
+        )
         default = msgspec.field(default=UNSET, name=field.encode_name)
         fields.append((field.name, kind | UnsetType, default))
     return msgspec.defstruct(f"{section.__name__}Overlay", fields, bases=(Section,), frozen=True)

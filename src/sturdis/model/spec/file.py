@@ -32,7 +32,7 @@ class SpecFile(Struct, frozen=True):
     overlays: Mapping[str, Tree]
     """The differences of each environment from the base."""
 
-    def deployment(self, environment: str | None) -> Deployment:
+    def get_deployment(self, environment: str | None) -> Deployment:
         """Return the deployment for an environment, or the base if `environment` is None.
 
         Raises:
@@ -42,13 +42,13 @@ class SpecFile(Struct, frozen=True):
             return self.base
         if environment in self.environments:
             return self.environments[environment]
-        close = errors.closest(environment, self.environments)
+        suggestion = errors.closest(environment, self.environments)
         raise UsageError(
             "usage",
             f"{self.source} does not define the environment {environment!r}",
             why=f"it defines {', '.join(self.environments) or 'no environments'}",
-            do=f"if you meant {close}, pass --env {close}"
-            if close
+            do=f"if you meant {suggestion}, pass --env {suggestion}"
+            if suggestion
             else "pass one of the defined environments to --env, or remove the option",
         )
 
@@ -60,7 +60,7 @@ def parse(text: str, *, source: str, environment: str | None = None) -> Spec:
         SpecError: `spec.invalid`, with all problems and their lines.
         UsageError: `usage`: there is no such environment.
     """
-    return read(text, source=source).deployment(environment).spec
+    return read(text, source=source).get_deployment(environment).spec
 
 
 def read(text: str, *, source: str) -> SpecFile:
@@ -99,22 +99,25 @@ def _broken_rules(file: SpecFile, text: Text) -> Iterator[Problem]:
     """Yield the problems in the base config, then any that are specific to an environment."""
     names = tuple(file.environments)
     reported = set()
-    for broken in _broken(file.base, names):
-        reported.add((broken.path, broken.what))
-        what = f"{yaml_lines.dotted(broken.path)}: {broken.what}"
-        yield Problem(_line(text, file.base, broken), what)
+    for violation in _broken(file.base, names):
+        reported.add((violation.path, violation.what))
+        what = f"{yaml_lines.dotted(violation.path)}: {violation.what}"
+        yield Problem(_line(text, file.base, violation), what)
     for name, deployment in file.environments.items():
-        for broken in _broken(deployment, names):
-            if (broken.path, broken.what) not in reported:
-                what = _in_environment(name, deployment, broken)
-                yield Problem(_line(text, deployment, broken), what)
+        for violation in _broken(deployment, names):
+            if (violation.path, violation.what) not in reported:
+                what = _in_environment(name, deployment, violation)
+                yield Problem(_line(text, deployment, violation), what)
 
 
 def _broken(deployment: Deployment, environments: tuple[str, ...]) -> Iterator[Broken]:
     """Yield rule violations, including enabling the dashboard with the plain profile."""
     spec = deployment.spec
     yield from rules.broken(spec, environments)
-    dashboard, profile = deployment.written(rules.DASHBOARD), deployment.written(("profile",))
+    dashboard, profile = (
+        deployment.find_origin(rules.DASHBOARD),
+        deployment.find_origin(("profile",)),
+    )
     if spec.profile == "plain" and spec.monitoring.dashboard and dashboard and profile:
         # A plain environment silently drops a dashboard inherited from a full base, just like the
         # default one.
@@ -123,18 +126,18 @@ def _broken(deployment: Deployment, environments: tuple[str, ...]) -> Iterator[B
             yield rules.beyond_plain(rules.DASHBOARD, "the dashboard")
 
 
-def _in_environment(name: str, deployment: Deployment, broken: Broken) -> str:
+def _in_environment(name: str, deployment: Deployment, violation: Broken) -> str:
     """Return the message for a rule that an environment breaks, naming environment and key."""
-    written = deployment.written(broken.path)
-    if written and written[0].environment:
-        return f"{yaml_lines.dotted(written[1])}: {broken.what}"
-    return f"in environment {name}, {yaml_lines.dotted(broken.path)}: {broken.what}"
+    location = deployment.find_origin(violation.path)
+    if location and location[0].environment:
+        return f"{yaml_lines.dotted(location[1])}: {violation.what}"
+    return f"in environment {name}, {yaml_lines.dotted(violation.path)}: {violation.what}"
 
 
-def _line(text: Text, deployment: Deployment, broken: Broken) -> int:
+def _line(text: Text, deployment: Deployment, violation: Broken) -> int:
     """Return the line of the first offending value, preferring environment overrides."""
-    paths = (broken.path, *broken.others)
-    written = filter(None, map(deployment.written, paths))
-    for _origin, path in sorted(written, key=lambda entry: not entry[0].environment):
-        return text.line(path)
-    return text.line(paths[-1])
+    paths = (violation.path, *violation.others)
+    locations = filter(None, map(deployment.find_origin, paths))
+    for _origin, path in sorted(locations, key=lambda entry: not entry[0].environment):
+        return text.get_line_number(path)
+    return text.get_line_number(paths[-1])

@@ -56,8 +56,8 @@ def load_with_retention(
     if path is None and environment is None:
         logger.debug("config: no file found, using the defaults")
         return Spec(), None  # the usual case, without importing YAML
-    deployment = load_spec_file(path).deployment(environment)
-    keep = deployment.spec.archive.keep if deployment.written(("archive", "keep")) else None
+    deployment = load_spec_file(path).get_deployment(environment)
+    keep = deployment.spec.archive.keep if deployment.find_origin(("archive", "keep")) else None
     return deployment.spec, None if keep is None else parse_duration(keep)
 
 

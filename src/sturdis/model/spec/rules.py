@@ -76,8 +76,8 @@ def broken(spec: Spec, environments: Collection[str] = ()) -> Iterator[Broken]:
         yield Broken(
             ("namespace",), f"{what} of this deployment, and be rejected when they restart"
         )
-    unreadable = list(_quantities(spec))
-    yield from unreadable
+    quantity_errors = list(_quantities(spec))
+    yield from quantity_errors
     yield from _profile(spec)
     yield from _images(spec)
     yield from _access(spec)
@@ -93,16 +93,16 @@ def broken(spec: Spec, environments: Collection[str] = ()) -> Iterator[Broken]:
     for position, statement in enumerate(spec.expect):
         if what := expectations.objection(statement):
             yield Broken(("expect", position), what)
-    if unreadable:
+    if quantity_errors:
         return
     yield from list(_memory(spec)) or _storage(spec)
 
 
 def _quantities(spec: Spec) -> Iterator[Broken]:
-    written = {
+    quantities = {
         LIMIT: spec.memory.limit, MAXMEMORY: spec.memory.maxmemory, SIZE: spec.storage.size,
     }  # fmt: skip
-    for path, quantity in written.items():
+    for path, quantity in quantities.items():
         try:
             units.parse_bytes(quantity if quantity is not None else 0)
         except ValueError as error:
@@ -110,10 +110,10 @@ def _quantities(spec: Spec) -> Iterator[Broken]:
 
 
 def _memory(spec: Spec) -> Iterator[Broken]:
-    data, limit = maxmemory(spec), memory_limit(spec)
-    at_fault = LIMIT if spec.memory.maxmemory is None else MAXMEMORY
-    if data < 1:
-        yield Broken(at_fault, "maxmemory would be 0, which means no limit")
+    max_bytes, limit = maxmemory(spec), memory_limit(spec)
+    offending_path = LIMIT if spec.memory.maxmemory is None else MAXMEMORY
+    if max_bytes < 1:
+        yield Broken(offending_path, "maxmemory would be 0, which means no limit")
     elif limit < SMALLEST_LIMIT:
         yield Broken(
             LIMIT,
@@ -122,23 +122,25 @@ def _memory(spec: Spec) -> Iterator[Broken]:
                 "an AOF rewrite; use at least 32Mi"
             ),
         )
-    elif data > limit:
-        yield Broken(at_fault, f"{data} bytes exceeds the memory limit of {limit} bytes", (LIMIT,))
-    elif data * 100 > limit * MOST_PERCENT:
+    elif max_bytes > limit:
         yield Broken(
-            at_fault,
+            offending_path, f"{max_bytes} bytes exceeds the memory limit of {limit} bytes", (LIMIT,)
+        )
+    elif max_bytes * 100 > limit * MOST_PERCENT:
+        yield Broken(
+            offending_path,
             (
-                f"{rounded_quantity(data)} is {data * 100 / limit:.1f}% of the limit, so an AOF "
+                f"{rounded_quantity(max_bytes)} is {max_bytes * 100 / limit:.1f}% of the limit, so an AOF "
                 "rewrite would run out of memory and the kernel would kill the server; 60% is "
                 "recommended, and 90% is the maximum"
             ),
             (LIMIT,),
         )
-    elif data < SMALLEST_MAXMEMORY:
+    elif max_bytes < SMALLEST_MAXMEMORY:
         yield Broken(
-            at_fault,
+            offending_path,
             (
-                f"{rounded_quantity(data)} is too low: an empty server uses up to 2.2Mi; use at "
+                f"{rounded_quantity(max_bytes)} is too low: an empty server uses up to 2.2Mi; use at "
                 "least 4Mi"
             ),
             (LIMIT,),
@@ -146,8 +148,8 @@ def _memory(spec: Spec) -> Iterator[Broken]:
 
 
 def _storage(spec: Spec) -> Iterator[Broken]:
-    size, data = storage_size(spec), maxmemory(spec)
-    minimum, extra_need = data * STORAGE_FACTOR, ""
+    size, max_bytes = storage_size(spec), maxmemory(spec)
+    minimum, extra_need = max_bytes * STORAGE_FACTOR, ""
     if spec.topology == "sentinel":
         minimum, extra_need = 2 * minimum, ", in addition to the data of a former master"
     if size < minimum:
@@ -155,7 +157,7 @@ def _storage(spec: Spec) -> Iterator[Broken]:
             SIZE,
             (
                 f"{rounded_quantity(size)} is too small for a maxmemory of "
-                f"{rounded_quantity(data)}: the volume must hold the old and new files during an "
+                f"{rounded_quantity(max_bytes)}: the volume must hold the old and new files during an "
                 f"AOF rewrite{extra_need}; use at least {_rounded_up(minimum)}"
             ),
             (MAXMEMORY, LIMIT),
@@ -174,19 +176,19 @@ def _profile(spec: Spec) -> Iterator[Broken]:
     if spec.profile != "plain":
         return
     monitoring = spec.monitoring
-    counting = "the script that counts jobs"
+    job_count_script = "the script that counts jobs"
     sentinel_proxy = "the proxy for topology: sentinel"
-    for path, is_set, needed in (
+    for path, is_set, feature in (
         (("topology",), spec.topology != "single", "the scripts that find the master"),
         (("archive", "store"), spec.archive.store, "the script that restores an empty volume"),
         (("archive", "maxLoss"), spec.archive.max_loss, "the backup process"),
         (("proxy", "replicas"), spec.proxy.replicas != Proxy().replicas, sentinel_proxy),
         (("proxy", "sameNode"), spec.proxy.same_node, sentinel_proxy),
-        (("monitoring", "queues"), monitoring.queues, counting),
+        (("monitoring", "queues"), monitoring.queues, job_count_script),
         (
             ("monitoring", "thresholds", "waitingJobs"),
             monitoring.thresholds.waiting_jobs != Thresholds().waiting_jobs,
-            counting,
+            job_count_script,
         ),
         (
             ("monitoring", "board", "image"),
@@ -195,7 +197,7 @@ def _profile(spec: Spec) -> Iterator[Broken]:
         ),
     ):
         if is_set:
-            yield beyond_plain(path, needed)
+            yield beyond_plain(path, feature)
     if spec.proxy.every_node and spec.proxy.image is None:
         what = "there is no proxy with proxy.image: null; remove one of the two keys"
         yield Broken(("proxy", "everyNode"), what, (("proxy", "image"), ("profile",)))
@@ -310,12 +312,12 @@ def _monitoring(spec: Spec) -> Iterator[Broken]:
     if spec.monitoring.watch.secret and spec.tools.image is None:
         what = "requires tools.image, the Sturdis image that runs `watch` (docs/install.md)"
         yield Broken(("monitoring", "watch", "secret"), what, (("tools", "image"),))
-    listed = set()
+    seen = set()
     for position, queue in enumerate(spec.monitoring.queues):
-        if queue in listed:
+        if queue in seen:
             what = f'"{units.shortened(queue)}" is listed twice'
             yield Broken(("monitoring", "queues", position), what)
-        listed.add(queue)
+        seen.add(queue)
 
 
 def _board(board: Board) -> Iterator[Broken]:
@@ -370,8 +372,8 @@ OWN_PREFIXES = ("sturdis/", "pod-security.kubernetes.io/")
 
 
 def _metadata(spec: Spec) -> Iterator[Broken]:
-    for section, written in (("labels", spec.labels), ("annotations", spec.annotations)):
-        for key in written:
+    for section, entries in (("labels", spec.labels), ("annotations", spec.annotations)):
+        for key in entries:
             if key in OWN_LABELS or key.startswith(OWN_PREFIXES):
                 yield Broken((section, key), "this key is set by Sturdis; use another one")
 

@@ -22,8 +22,8 @@ def salvage(text: str) -> Spec:
 
 
 def _entries(text: str, key: str) -> Iterator[str]:
-    if isinstance(whole := _parsed(text), dict):
-        yield from _strings(whole.get(key))
+    if isinstance(document := _parsed(text), dict):
+        yield from _strings(document.get(key))
     # A wrong quote or indent breaks the whole document, or joins two entries.
     section = ""
     for line in text.splitlines():

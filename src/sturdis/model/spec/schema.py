@@ -66,9 +66,9 @@ def problems(text: Text) -> list[Problem]:
     kind = environments.whole() if has_environments else Spec  # `whole` takes 4 ms
     try:
         msgspec.convert(text.plain, kind)
-    except msgspec.ValidationError as refusal:
+    except msgspec.ValidationError as error:
         violations = sorted(islice(_schema_violations(text), MOST_PROBLEMS))
-        return violations or _missed_by_schema(text) or [Problem(1, str(refusal))]
+        return violations or _missed_by_schema(text) or [Problem(1, str(error))]
     return []
 
 
@@ -80,24 +80,25 @@ def _schema_violations(text: Text) -> Iterator[Problem]:
         path = tuple(error.instance_path)
         if isinstance(error.kind, kinds.AdditionalProperties):
             for key in error.kind.unexpected:
-                yield Problem(text.line((*path, key), key=True), _unknown_key(path, key))
+                yield Problem(text.get_line_number((*path, key), key=True), _unknown_key(path, key))
         elif isinstance(error.kind, kinds.PropertyNames):
-            refused: Any = error.kind.error
-            key, form = str(refused.instance), refused.kind.pattern
-            what = (
-                f"{_path_prefix(path)}{_shown(key)} is not a valid name; expected {EXPECTED[form]}"
-            )
-            yield Problem(text.line((*path, key), key=True), what)
+            name_error: Any = error.kind.error
+            key, pattern = str(name_error.instance), name_error.kind.pattern
+            what = f"{_path_prefix(path)}{_shown(key)} is not a valid name; expected {EXPECTED[pattern]}"
+            yield Problem(text.get_line_number((*path, key), key=True), what)
         else:
             yield Problem(
-                text.line(path), _path_prefix(path) + _wrong_value(text.plain, path, error)
+                text.get_line_number(path),
+                _path_prefix(path) + _wrong_value(text.plain, path, error),
             )
 
 
 def _missed_by_schema(text: Text) -> list[Problem]:
     """Report numbers like 9121.0, which JSON Schema accepts as integers but msgspec rejects."""
     return [
-        Problem(text.line(path), f"{_path_prefix(path)}{value} must be written as an integer")
+        Problem(
+            text.get_line_number(path), f"{_path_prefix(path)}{value} must be written as an integer"
+        )
         for path, value in environments.leaves(text.plain)
         if isinstance(value, float)
     ]
@@ -107,34 +108,34 @@ def _unknown_key(path: Path, key: str) -> str:
     if path[:1] == (environments.KEY,) and (*path[2:], key) in environments.SAME_EVERYWHERE:
         why = environments.SAME_EVERYWHERE[(*path[2:], key)]
         return f'{_path_prefix(path)}"{key}" cannot differ between environments: {why}'
-    known = sorted(_schema_at(path)["properties"])
-    return f"{_path_prefix(path)}unknown key {_shown(key)}; {errors.did_you_mean(key, known)}"
+    known_keys = sorted(_schema_at(path)["properties"])
+    return f"{_path_prefix(path)}unknown key {_shown(key)}; {errors.did_you_mean(key, known_keys)}"
 
 
 def _schema_at(path: Path) -> Mapping[str, Any]:
     """Return the part of the schema for the value at `path`."""
-    whole = schema()
-    here: Any = whole
+    root = schema()
+    node: Any = root
     for part in (None, *path):
         if isinstance(part, int):
-            here = here["items"]
+            node = node["items"]
         elif part is not None:
-            here = here.get("properties", {}).get(part) or here["additionalProperties"]
-        if "$ref" in here:
-            here = whole["$defs"][here["$ref"].removeprefix("#/$defs/")]
-    return dict(here)
+            node = node.get("properties", {}).get(part) or node["additionalProperties"]
+        if "$ref" in node:
+            node = root["$defs"][node["$ref"].removeprefix("#/$defs/")]
+    return dict(node)
 
 
-def _wrong_value(plain: object, path: Path, error: Any) -> str:
-    value = _value_at(plain, path)
-    wanted = error.kind.types if error.kind.name == "type" else ()
+def _wrong_value(data: object, path: Path, error: Any) -> str:
+    value = _value_at(data, path)
+    expected_types = error.kind.types if error.kind.name == "type" else ()
     if not path:
         return (
             f"{_message(error, value)}; the config file must contain keys and values, such as "
             "name: redis"
         )
     if value is None:
-        missing = "keys, or {}" if wanted == ["object"] else "a value"
+        missing = "keys, or {}" if expected_types == ["object"] else "a value"
         return f"the value is empty; add {missing}, or remove the key"
     if path[-1:] in SECRETS:  # it may be the password itself
         return f"not a valid Secret name; expected {EXPECTED[forms.DNS_SUBDOMAIN]}"
@@ -143,27 +144,27 @@ def _wrong_value(plain: object, path: Path, error: Any) -> str:
         return f"{_message(error, value)}; {hint}"
     if _takes_quantity(_schema_at(path)):
         return _quantity_error(value)
-    return _message(error, value) + _hint(path, value, wanted)
+    return _message(error, value) + _hint(path, value, expected_types)
 
 
-def _hint(path: Path, value: object, wanted: Sequence[str]) -> str:
-    if "integer" in wanted and isinstance(value, str) and value.isdecimal():
+def _hint(path: Path, value: object, expected_types: Sequence[str]) -> str:
+    if "integer" in expected_types and isinstance(value, str) and value.isdecimal():
         return "; remove the quotes"
     if path[-2:] in DURATIONS and isinstance(value, int | float):
         return f"; add a unit, as in {value}{DURATIONS[path[-2:]]}"
     return NO_OTHER_POLICY if path[-1] == "maxmemoryPolicy" else ""
 
 
-def _takes_quantity(wanted: Mapping[str, Any]) -> bool:
-    branches = wanted.get("anyOf", ())
-    return wanted.get("pattern") == units.QUANTITY or any(map(_takes_quantity, branches))
+def _takes_quantity(subschema: Mapping[str, Any]) -> bool:
+    branches = subschema.get("anyOf", ())
+    return subschema.get("pattern") == units.QUANTITY or any(map(_takes_quantity, branches))
 
 
 def _message(error: Any, value: object) -> str:
     if error.kind.name == "anyOf":
         causes = [cause for branch in error.kind.context for cause in branch]
-        of_same_type = [cause for cause in causes if cause.kind.name != "type"]
-        return _message((of_same_type or causes)[0], value)
+        same_type_causes = [cause for cause in causes if cause.kind.name != "type"]
+        return _message((same_type_causes or causes)[0], value)
     if error.kind.name == "pattern":
         return f"{_shown(value)} is not valid; expected {EXPECTED[error.kind.pattern]}"
     return str(error.message).replace(_VALUE, _shown(value))
@@ -180,14 +181,14 @@ def _quantity_error(value: Any) -> str:
 def _shown(value: object) -> str:
     import json
 
-    shown = json.dumps(value, ensure_ascii=False)
-    return units.shortened(re.sub(r"://[^/]*@", "://…@", shown))  # it may contain a password
+    text = json.dumps(value, ensure_ascii=False)
+    return units.shortened(re.sub(r"://[^/]*@", "://…@", text))  # it may contain a password
 
 
-def _value_at(plain: Any, path: Path) -> Any:
+def _value_at(data: Any, path: Path) -> Any:
     for part in path:
-        plain = plain[part]
-    return plain
+        data = data[part]
+    return data
 
 
 def _path_prefix(path: Path) -> str:

@@ -26,7 +26,7 @@ def annotated(file: SpecFile, environment: str | None = None) -> str:
     Raises:
         UsageError: `usage`: there is no such environment.
     """
-    deployment = file.deployment(environment)
+    deployment = file.get_deployment(environment)
     lines = list(_section(deployment.spec, deployment.spec, deployment.origins, ()))
     if environment is None:
         lines += _comment(environments.DESCRIPTION, "")
@@ -45,15 +45,15 @@ def _section(
     indent = "  " * len(path)
     for field in msgspec.structs.fields(section):
         value = getattr(section, field.name)
-        here = (*path, field.encode_name)
+        key_path = (*path, field.encode_name)
         yield from _comment(field.type.__metadata__[-1].description, indent)
         if isinstance(value, msgspec.Struct):
             yield f"{indent}{field.encode_name}:"
-            yield from _section(spec, value, origins, here)
-        elif here == rules.DASHBOARD and value and spec.profile == "plain":
+            yield from _section(spec, value, origins, key_path)
+        elif key_path == rules.DASHBOARD and value and spec.profile == "plain":
             yield f"{indent}# {field.encode_name}: requires profile: full"
         else:
-            remark = _remark(spec, here, value, origins)
+            remark = _remark(spec, key_path, value, origins)
             yield f"{indent}{field.encode_name}: {_value(value)}{remark}"
 
 

@@ -47,7 +47,7 @@ class Text(Struct, frozen=True, dict=True):
     plain: Any
     node: yaml.Node | None = None
 
-    def line(self, path: Path, *, key: bool = False) -> int:
+    def get_line_number(self, path: Path, *, key: bool = False) -> int:
         """Return the 1-based line number of the value at `path`, or of its key.
 
         If the path does not exist, use the nearest enclosing value.
@@ -183,12 +183,12 @@ def _value_problem(node: yaml.Node) -> str:
         return "" if kind in ("map", "seq") else f"a {kind} is not allowed here"
     if what := _unprintable(node.value):
         return what
-    shown = node.value if len(node.value) <= _LONGEST_SHOWN else node.value[:_LONGEST_SHOWN] + "…"
+    excerpt = node.value if len(node.value) <= _LONGEST_SHOWN else node.value[:_LONGEST_SHOWN] + "…"
     if kind not in _PLAIN_KINDS:
-        return f"YAML reads {shown!r} as a {kind}, which is not allowed here; put it in quotes"
+        return f"YAML reads {excerpt!r} as a {kind}, which is not allowed here; put it in quotes"
     if kind != "str" and node.tag != _tag_of_plain(node.value):
-        return f"{shown!r} is tagged as {kind}, but has another type; remove the tag"
-    return _number_problem(kind, node.value, shown)
+        return f"{excerpt!r} is tagged as {kind}, but has another type; remove the tag"
+    return _number_problem(kind, node.value, excerpt)
 
 
 def _tag_of_plain(value: str) -> str:
@@ -197,14 +197,14 @@ def _tag_of_plain(value: str) -> str:
     return str(resolver.resolve(yaml.ScalarNode, value, (True, False)))  # type: ignore[no-untyped-call]  # types-PyYAML leaves it out
 
 
-def _number_problem(kind: str, value: str, shown: str) -> str:
+def _number_problem(kind: str, value: str, excerpt: str) -> str:
     if (kind == "int" and not _DECIMAL.fullmatch(value)) or (kind == "float" and ":" in value):
         return (
-            f"YAML does not read {shown} as a decimal number; put it in quotes, or write it as a "
+            f"YAML does not read {excerpt} as a decimal number; put it in quotes, or write it as a "
             "plain decimal"
         )
     if kind == "int" and len(value.lstrip("+-")) > MOST_DIGITS:
-        return f"{shown} does not fit in 64 bits"
+        return f"{excerpt} does not fit in 64 bits"
     return ""
 
 

@@ -51,7 +51,7 @@ class Budget(Struct, frozen=True):
     first_pages: bool = False
     """Whether to read only the first page of each state, regardless of the time left."""
 
-    def share(self, parts: int) -> "Budget":
+    def split(self, parts: int) -> "Budget":
         """Return an equal share of the budget for one of `parts` databases."""
         return replace(self, seconds=self.seconds / parts, keys=self.keys / parts)
 
@@ -86,27 +86,29 @@ class DatabaseCheck:
         self.queues = {snapshot.queue: CheckedQueue(link, index, snapshot) for snapshot in busiest}
         bases = {name.base for name in names}
         self.chosen = {
-            queue: checked
-            for queue, checked in self.queues.items()
+            queue: checked_queue
+            for queue, checked_queue in self.queues.items()
             if not names or queue.base in bases
         }
         self.census = Census(link, db, self.queues, self.chosen, possible, measure=measure)
         self.total = self.scanned = 0
         self._owners = layout.Owners(self.queues)
         by_hash_location: dict[Queue, list[CheckedQueue]] = defaultdict(list)
-        for queue, checked in self.queues.items():
+        for queue, checked_queue in self.queues.items():
             for name in (queue, *invariants.unprefixed(queue)):
-                checked.rivals[name] = by_hash_location[name]
-                by_hash_location[name].append(checked)
-        for queue, checked in self.queues.items():
-            checked.rivals = {
-                name: [other for other in sharers if other is not checked]
-                for name, sharers in checked.rivals.items()
+                checked_queue.rivals[name] = by_hash_location[name]
+                by_hash_location[name].append(checked_queue)
+        for queue, checked_queue in self.queues.items():
+            checked_queue.rivals = {
+                name: [other for other in sharers if other is not checked_queue]
+                for name, sharers in checked_queue.rivals.items()
                 if len(sharers) > 1
             }
-            checked.hosts += [(other, b"") for other in checked.rivals.get(queue, ())]
+            checked_queue.hosts += [(other, b"") for other in checked_queue.rivals.get(queue, ())]
             for outer in filter(None, map(self.queues.get, holding(queue.base_bytes, db))):
-                checked.hosts.append((outer, queue.key(b"").removeprefix(outer.queue.key(b""))))
+                checked_queue.hosts.append(
+                    (outer, queue.key(b"").removeprefix(outer.queue.key(b"")))
+                )
 
     def run(self, budget: Budget, tell: Progress) -> None:
         """Walk the states, scan the keys, and inspect each suspect twice.
@@ -115,9 +117,9 @@ class DatabaseCheck:
             RefusedError: The user may not read a queue.
         """
         deadline = time.monotonic() + budget.seconds / 4
-        pages_until = 0 if budget.first_pages else deadline
-        self._walk(deadline, pages_until, tell)
-        self._suspect_shared(pages_until)
+        paging_deadline = 0 if budget.first_pages else deadline
+        self._walk(deadline, paging_deadline, tell)
+        self._flag_shared_ids(paging_deadline)
         self._scan(budget, tell)
         for round_ in range(LAST_ROUND + 1):
             if round_:
@@ -125,61 +127,67 @@ class DatabaseCheck:
             if not self._inspect(round_, budget, tell):
                 break
 
-    def with_keys(self) -> Iterator[Queue]:
+    def iter_nonempty_queues(self) -> Iterator[Queue]:
         """Yield the checked queues that have any key."""
         shared = {queue for queue, _kind in self.census.shares}
-        for queue, checked in self.chosen.items():
-            if checked.snapshot.counts or queue in shared or self.index.topics(queue, None):
+        for queue, checked_queue in self.chosen.items():
+            if (
+                checked_queue.snapshot.counts
+                or queue in shared
+                or self.index.get_suspect_kinds(queue, None)
+            ):
                 yield queue
 
-    def _walk(self, deadline: float, pages_until: float, progress: Progress) -> None:
+    def _walk(self, deadline: float, paging_deadline: float, progress: Progress) -> None:
         entries = 0
 
-        def step(more: int) -> None:
+        def step(batch_size: int) -> None:
             nonlocal entries
-            entries += more
+            entries += batch_size
             progress(f"reading job IDs: {entries:,}")
 
         exists = ask(self.link, [("EXISTS", queue.key("repeat")) for queue in self.chosen])
         pairs = zip(self.chosen.items(), exists, strict=True)
-        for number, ((queue, checked), has_schedulers) in enumerate(pairs):
+        for number, ((queue, checked_queue), has_schedulers) in enumerate(pairs):
             if number >= ALWAYS_READ and time.monotonic() > deadline:
-                checked.is_skipped = bool(has_schedulers) or any(checked.snapshot.counts.values())
-                checked.is_covered = not checked.is_skipped
+                checked_queue.is_skipped = bool(has_schedulers) or any(
+                    checked_queue.snapshot.counts.values()
+                )
+                checked_queue.is_covered = not checked_queue.is_skipped
                 continue
             # The next job of a scheduler may lie deep in a list, and must not seem to be missing.
-            checked.samples_long_lists = not (pages_until or has_schedulers)
-            checked.walk(pages_until, step)
-            if has_schedulers == 1 or next(self.index.scheduled(queue, 0), None):
-                self.index.suspect(queue, Topic.SCHEDULERS, [(b"", 0)])
-            if checked.snapshot.counts.get("paused") and not checked.snapshot.is_paused:
-                self.index.suspect(queue, Topic.OWN_KEY, [(b"paused", 0)])
+            checked_queue.samples_long_lists = not (paging_deadline or has_schedulers)
+            checked_queue.walk(paging_deadline, step)
+            if has_schedulers == 1 or next(self.index.iter_scheduled_jobs(queue, 0), None):
+                self.index.add_suspects(queue, Topic.SCHEDULERS, [(b"", 0)])
+            if checked_queue.snapshot.counts.get("paused") and not checked_queue.snapshot.is_paused:
+                self.index.add_suspects(queue, Topic.OWN_KEY, [(b"paused", 0)])
 
-    def _suspect_shared(self, deadline: float) -> None:
+    def _flag_shared_ids(self, deadline: float) -> None:
         """Flag IDs whose hashes may belong to another queue that uses `keyPrefix`."""
         walked = {*self.chosen}
-        for queue, checked in self.chosen.items():
-            for other in checked.rivals.get(queue, ()):
+        for queue, checked_queue in self.chosen.items():
+            for other in checked_queue.rivals.get(queue, ()):
                 if other.queue not in walked:
                     walked.add(other.queue)
                     other.walk(deadline, lambda _entries: None)
-                for ids in self.index.suspects(other.queue, Topic.JOB, None):
-                    checked.is_shared = True
-                    self.index.suspect(queue, Topic.JOB, [(job, 0) for job in ids])
+                for ids in self.index.iter_suspect_batches(other.queue, Topic.JOB, None):
+                    checked_queue.is_shared = True
+                    self.index.add_suspects(queue, Topic.JOB, [(job, 0) for job in ids])
 
     def _scan(self, budget: Budget, progress: Progress) -> None:
         self.total = count(ask(self.link, [("DBSIZE",)])[0])
-        began, is_spent = time.monotonic(), False
+        started_at, is_over_budget = time.monotonic(), False
         for keys in steps(self.link, at_once=int(min(KEYS_A_STEP, max(1, budget.keys)))):
-            if is_spent:
+            if is_over_budget:
                 self.total = max(self.total, self.scanned + 1)
                 return
             self.census.add(keys, measure_outside=self.measure and self.is_whole)
             self.scanned += len(keys)
             progress(f"checking keys: {self.scanned:,} of {max(self.total, self.scanned):,}")
             inspection_cost = SUSPECT_COST * self.census.suspects / max(1, self.scanned)
-            seconds = (time.monotonic() - began) * (1 + inspection_cost)
-            is_spent = self.scanned >= budget.keys or seconds > budget.seconds / 2
+            seconds = (time.monotonic() - started_at) * (1 + inspection_cost)
+            is_over_budget = self.scanned >= budget.keys or seconds > budget.seconds / 2
         self.total = self.scanned
 
     def _inspect(self, round_: int, budget: Budget, progress: Progress) -> int:
@@ -188,26 +196,28 @@ class DatabaseCheck:
         deadline = 0 if budget.first_pages else time.monotonic() + budget.seconds / 8
         is_sample, finding_count, inspected = budget.seconds < math.inf, 0, 0
         end = time.monotonic() + budget.seconds / 2
-        for number, (queue, checked) in enumerate(self.chosen.items()):
-            for topic in self.index.topics(queue, previous_round):
+        for number, (queue, checked_queue) in enumerate(self.chosen.items()):
+            for topic in self.index.get_suspect_kinds(queue, previous_round):
                 if not round_ and number >= ALWAYS_READ and time.monotonic() > end:
-                    checked.is_covered, checked.is_skipped = False, True
+                    checked_queue.is_covered, checked_queue.is_skipped = False, True
                     break
                 if topic is Topic.JOB:
-                    hosts = (host for host, _prefix in checked.hosts)
-                    neighbours = (checked, *hosts, *chain(*checked.rivals.values()))
+                    hosts = (host for host, _prefix in checked_queue.hosts)
+                    neighbours = (checked_queue, *hosts, *chain(*checked_queue.rivals.values()))
                     for neighbour in {
                         neighbour.queue: neighbour for neighbour in neighbours
                     }.values():
                         neighbour.refresh(deadline)
-                elif checked.is_displaced:
-                    checked.is_skipped = True
+                elif checked_queue.is_displaced:
+                    checked_queue.is_skipped = True
                     break  # half of its keys are elsewhere, so no reference can be followed
-                for names in self.index.suspects(queue, topic, previous_round):
+                for names in self.index.iter_suspect_batches(queue, topic, previous_round):
                     try:
-                        findings = [*self._findings(checked, topic, names, is_sample=is_sample)]
+                        findings = [
+                            *self._inspect_topic(checked_queue, topic, names, is_sample=is_sample)
+                        ]
                     except NoRoomError:
-                        findings, checked.is_covered = [], False
+                        findings, checked_queue.is_covered = [], False
                     finding_count += self.index.record(round_, queue, topic, findings)
                     inspected += len(names)
                     progress(
@@ -216,22 +226,22 @@ class DatabaseCheck:
                     )
         return finding_count
 
-    def _findings(
-        self, checked: CheckedQueue, topic: Topic, names: Sequence[bytes], *, is_sample: bool
+    def _inspect_topic(
+        self, checked_queue: CheckedQueue, topic: Topic, names: Sequence[bytes], *, is_sample: bool
     ) -> Iterable[Finding]:
         now_ms = clock.now_ms()
         match topic:
             case Topic.JOB:
-                return check_jobs.inspect(checked, names, now_ms)
+                return check_jobs.inspect(checked_queue, names, now_ms)
             case Topic.HIGH_ID:
-                return check_jobs.inspect_high_ids(checked, names)
+                return check_jobs.inspect_high_ids(checked_queue, names)
             case Topic.PARENT:
                 return check_links.inspect_parents(
-                    checked, names, self._owners, is_sample=is_sample
+                    checked_queue, names, self._owners, is_sample=is_sample
                 )
             case Topic.DEDUPLICATION:
-                return check_links.inspect_deduplication(checked, names)
+                return check_links.inspect_deduplication(checked_queue, names)
             case Topic.OWN_KEY:
-                return check_links.inspect_own_keys(checked, names)
+                return check_links.inspect_own_keys(checked_queue, names)
             case Topic.SCHEDULERS:
-                return check_links.inspect_schedulers(checked, now_ms, is_sample=is_sample)
+                return check_links.inspect_schedulers(checked_queue, now_ms, is_sample=is_sample)

@@ -42,14 +42,14 @@ def weigh(checked: CheckedQueue, jobs: dict[bytes, JobFacts]) -> None:
 def known_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> set[bytes]:
     """Return the IDs confirmed as jobs by the queue's events, ID counter or schedulers."""
     counter_before_events = _read_events(checked)
-    known = checked.index.named(checked.queue, ids)
-    known.update(job for job in ids if invariants.is_counted(job, counter_before_events))
+    confirmed_ids = checked.index.find_event_job_ids(checked.queue, ids)
+    confirmed_ids.update(job for job in ids if invariants.is_counted(job, counter_before_events))
     runs = {job: owner for job in ids if (owner := layout.scheduler_of(job))}
     commands = [("ZSCORE", checked.queue.key("repeat"), owner) for owner in runs.values()]
     for job, due in zip(runs, ask(checked.link, commands), strict=True):
         if isinstance(due, bytes):
-            known.add(job)
-    return known
+            confirmed_ids.add(job)
+    return confirmed_ids
 
 
 def _read_events(checked: CheckedQueue) -> int:
@@ -67,7 +67,7 @@ def _read_events(checked: CheckedQueue) -> int:
                 names = [] if event.job is None else [event.job]
                 if name := event.fields.get(b"deduplicationId") or event.fields.get(b"debounceId"):
                     names.append(b"de:" + name)
-                checked.index.add_named(checked.queue, names)
+                checked.index.add_event_job_ids(checked.queue, names)
             (counter,) = ask(checked.link, [("GET", checked.queue.key("id"))])
             checked.counter_before_events = count(counter) - adds
     return checked.counter_before_events
@@ -104,8 +104,8 @@ def _with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[
             if ttl == -1 and kind == "hash":
                 flow_hashes.append((job, key(job + suffix)))
             elif ttl == -1 and kind in _FIRST_MEMBER:
-                verb, *rest = _FIRST_MEMBER[kind]
-                flow_keys.append((job, (verb, key(job + suffix), *rest)))
+                command_name, *rest = _FIRST_MEMBER[kind]
+                flow_keys.append((job, (command_name, key(job + suffix), *rest)))
     replies = ask(link, [command for _job, command in flow_keys])
     fields = fallbacks.sample_fields(link, [hash_key for _job, hash_key in flow_hashes], 1)
     jobs = [job for job, _key in (*flow_keys, *flow_hashes)]

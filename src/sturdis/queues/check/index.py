@@ -78,25 +78,25 @@ class Index:
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
-        self._numbers: dict[Queue, int] = {}
+        self._queue_ids: dict[Queue, int] = {}
 
-    def _number(self, queue: Queue) -> int:
-        return self._numbers.setdefault(queue, len(self._numbers))
+    def _get_queue_id(self, queue: Queue) -> int:
+        return self._queue_ids.setdefault(queue, len(self._queue_ids))
 
-    def forget_listed(self, queue: Queue) -> None:
+    def clear_list_entries(self, queue: Queue) -> None:
         """Forget the entries of a queue's lists, before they are walked again."""
-        self._database.execute("DELETE FROM listed WHERE queue = ?", (self._number(queue),))
+        self._database.execute("DELETE FROM listed WHERE queue = ?", (self._get_queue_id(queue),))
 
-    def add_listed(self, queue: Queue, state: str, ids: Iterable[bytes]) -> None:
+    def add_list_entries(self, queue: Queue, state: str, ids: Iterable[bytes]) -> None:
         """Record entries of a list."""
-        number = self._number(queue)
+        number = self._get_queue_id(queue)
         self._database.executemany(
             "INSERT INTO listed (queue, id, state) VALUES (?, ?, ?)"
             " ON CONFLICT (queue, id, state) DO UPDATE SET times = times + 1",
             [(number, job, state) for job in ids],
         )
 
-    def listed(self, queue: Queue, ids: Sequence[bytes]) -> dict[bytes, list[str]]:
+    def get_list_states(self, queue: Queue, ids: Sequence[bytes]) -> dict[bytes, list[str]]:
         """Return the lists that contain each id; a list is repeated for a duplicate entry."""
         states: dict[bytes, list[str]] = defaultdict(list)
         for start in range(0, len(ids), _MAX_SQL_VARIABLES):
@@ -104,7 +104,7 @@ class Index:
             rows = self._database.execute(
                 "SELECT id, state, times FROM listed"  # noqa: S608  only placeholders are added
                 f" WHERE queue = ? AND id IN ({','.join('?' * len(batch))})",
-                (self._number(queue), *batch),
+                (self._get_queue_id(queue), *batch),
             )
             for job, state, times in rows:
                 states[job] += [state] * times
@@ -112,31 +112,33 @@ class Index:
 
     def add_scheduled(self, queue: Queue, jobs: Iterable[tuple[int, bytes]]) -> None:
         """Record unfinished jobs of schedulers, each with the time in its id."""
-        rows = [(self._number(queue), *job) for job in jobs]
+        rows = [(self._get_queue_id(queue), *job) for job in jobs]
         self._database.executemany("INSERT OR IGNORE INTO scheduled VALUES (?, ?, ?)", rows)
 
-    def scheduled(self, queue: Queue, first_ms: int, last_ms: int = 1 << 62) -> Iterator[bytes]:
+    def iter_scheduled_jobs(
+        self, queue: Queue, first_ms: int, last_ms: int = 1 << 62
+    ) -> Iterator[bytes]:
         """Yield the recorded jobs of schedulers whose times are in a range."""
         query = "SELECT id FROM scheduled WHERE queue = ? AND due BETWEEN ? AND ?"
-        rows = self._database.execute(query, (self._number(queue), first_ms, last_ms))
+        rows = self._database.execute(query, (self._get_queue_id(queue), first_ms, last_ms))
         return (job for (job,) in rows)
 
-    def add_named(self, queue: Queue, ids: Iterable[bytes]) -> None:
+    def add_event_job_ids(self, queue: Queue, ids: Iterable[bytes]) -> None:
         """Record job IDs that appear in the queue's events."""
-        rows = [(self._number(queue), job) for job in ids]
+        rows = [(self._get_queue_id(queue), job) for job in ids]
         self._database.executemany("INSERT OR IGNORE INTO named VALUES (?, ?)", rows)
 
-    def named(self, queue: Queue, ids: Iterable[bytes]) -> set[bytes]:
-        """Return the subset of `ids` recorded by `add_named`."""
-        query, number = "SELECT 1 FROM named WHERE queue = ? AND id = ?", self._number(queue)
+    def find_event_job_ids(self, queue: Queue, ids: Iterable[bytes]) -> set[bytes]:
+        """Return the subset of `ids` recorded by `add_event_job_ids`."""
+        query, number = "SELECT 1 FROM named WHERE queue = ? AND id = ?", self._get_queue_id(queue)
         return {job for job in ids if self._database.execute(query, (number, job)).fetchone()}
 
-    def suspect(self, queue: Queue, topic: Topic, sizes: Iterable[tuple[bytes, int]]) -> int:
+    def add_suspects(self, queue: Queue, topic: Topic, sizes: Iterable[tuple[bytes, int]]) -> int:
         """Record suspects, each with its unattributed memory usage in bytes.
 
         Return how many were given.
         """
-        rows = [(self._number(queue), topic, name, size) for name, size in sizes]
+        rows = [(self._get_queue_id(queue), topic, name, size) for name, size in sizes]
         self._database.executemany(
             "INSERT INTO suspects VALUES (?, ?, ?, ?)"
             " ON CONFLICT (queue, topic, name) DO UPDATE SET size = size + excluded.size",
@@ -144,15 +146,17 @@ class Index:
         )
         return len(rows)
 
-    def topics(self, queue: Queue, found_in: int | None) -> list[Topic]:
+    def get_suspect_kinds(self, queue: Queue, found_in: int | None) -> list[Topic]:
         """Return the topics with findings in round `found_in`; if None, those with suspects."""
-        table, values = self._source(queue, found_in)
+        table, values = self._build_from_clause(queue, found_in)
         rows = self._database.execute(f"SELECT DISTINCT topic FROM {table}", values)  # noqa: S608
         return sorted(Topic(topic) for (topic,) in rows)
 
-    def suspects(self, queue: Queue, topic: Topic, found_in: int | None) -> Iterator[list[bytes]]:
+    def iter_suspect_batches(
+        self, queue: Queue, topic: Topic, found_in: int | None
+    ) -> Iterator[list[bytes]]:
         """Yield the suspects of a topic in batches: all, or those with findings in a round."""
-        table, values = self._source(queue, found_in)
+        table, values = self._build_from_clause(queue, found_in)
         column = "name" if found_in is None else "subject"
         query = f"SELECT DISTINCT {column} FROM {table} AND topic = ? AND {column} >= ?"  # noqa: S608
         start = b""
@@ -162,18 +166,18 @@ class Index:
             yield [suspect for (suspect,) in rows]
             start = rows[-1][0] + b"\0"
 
-    def _source(self, queue: Queue, found_in: int | None) -> tuple[str, tuple[int, ...]]:
+    def _build_from_clause(self, queue: Queue, found_in: int | None) -> tuple[str, tuple[int, ...]]:
         if found_in is None:
-            return "suspects WHERE queue = ?", (self._number(queue),)
+            return "suspects WHERE queue = ?", (self._get_queue_id(queue),)
         table = "findings INDEXED BY by_subject WHERE round = ? AND queue = ?"
-        return table, (found_in, self._number(queue))
+        return table, (found_in, self._get_queue_id(queue))
 
     def record(self, round_: int, queue: Queue, topic: Topic, found: Iterable[Finding]) -> int:
         """Record findings and return how many were given.
 
         After round 0, only findings that the previous round also had are stored.
         """
-        number = self._number(queue)
+        number = self._get_queue_id(queue)
         rows = []
         for finding in found:
             subject = b"" if topic is Topic.SCHEDULERS else finding.name
@@ -187,20 +191,20 @@ class Index:
         )
         return len(rows)
 
-    def totals(self, round_: int, queue: Queue) -> Iterator[tuple[Kind, int, int, int]]:
+    def iter_totals(self, round_: int, queue: Queue) -> Iterator[tuple[Kind, int, int, int]]:
         """Yield per kind of finding: the count, the total bytes, and the sum of squared sizes."""
         rows = self._database.execute(
             "SELECT kind, SUM(count), TOTAL(size), TOTAL(1.0 * size * size) FROM findings AS f"
             " LEFT JOIN suspects AS s ON (s.queue, s.topic, s.name) = (f.queue, f.topic, f.subject)"
             " WHERE round = ? AND f.queue = ? GROUP BY kind",
-            (round_, self._number(queue)),
+            (round_, self._get_queue_id(queue)),
         )
         return ((Kind(kind), cases, int(size), int(square)) for kind, cases, size, square in rows)
 
-    def suspected(self, queue: Queue) -> tuple[int, int]:
+    def get_suspect_totals(self, queue: Queue) -> tuple[int, int]:
         """Return the number of suspects with unattributed memory, and its total in bytes."""
         query = "SELECT COUNT(*), TOTAL(size) FROM suspects WHERE queue = ? AND size > 0"
-        number, size = self._database.execute(query, (self._number(queue),)).fetchone()
+        number, size = self._database.execute(query, (self._get_queue_id(queue),)).fetchone()
         return number, int(size)
 
     def findings(self, round_: int, queue: Queue, kind: Kind) -> Iterator[Finding]:
@@ -208,15 +212,15 @@ class Index:
         rows = self._database.execute(
             "SELECT name, stamp, evidence, label, related, count, child FROM findings"
             " WHERE round = ? AND queue = ? AND kind = ? ORDER BY length(name), name",
-            (round_, self._number(queue), kind.value),
+            (round_, self._get_queue_id(queue), kind.value),
         )
         return (Finding(kind, *row) for row in rows)
 
-    def finding(self, round_: int, queue: Queue, kind: Kind, name: bytes) -> Finding | None:
+    def get_finding(self, round_: int, queue: Queue, kind: Kind, name: bytes) -> Finding | None:
         """Return one finding."""
         row = self._database.execute(
             "SELECT name, stamp, evidence, label, related, count, child FROM findings"
             " WHERE round = ? AND queue = ? AND kind = ? AND name = ?",
-            (round_, self._number(queue), kind.value, name),
+            (round_, self._get_queue_id(queue), kind.value, name),
         ).fetchone()
         return Finding(kind, *row) if row else None

@@ -34,7 +34,7 @@ def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterato
         checked.is_covered &= facts.are_lists_known and facts.are_rivals_known
         if kind := invariants.judge_job(facts):
             checked.is_displaced |= kind in (Kind.JOB_DISPLACED, Kind.JOB_CONFLICT)
-            stamp, evidence = facts.fields.stamp, _evidence(kind, facts, now_ms)
+            stamp, evidence = facts.fields.fingerprint, _evidence(kind, facts, now_ms)
             if kind is Kind.JOB_DISPLACED:
                 stamp += b" " + facts.displaced_timestamp
             elif kind is Kind.JOB_MISSING:
@@ -58,28 +58,31 @@ def _read_settled(checked: CheckedQueue, ids: Sequence[bytes]) -> Jobs:
     if not ids:
         return {}
     hashes = [fields_command(checked.queue.key(job)) for job in ids]
-    scores = checked.score_commands(ids)
-    first, scored, heads, scored_again, second = ask_each(
-        checked.link, (hashes, scores, checked.list_commands(), scores, hashes)
+    scores = checked.build_score_commands(ids)
+    first, score_replies, heads, second_score_replies, second = ask_each(
+        checked.link, (hashes, scores, checked.build_list_commands(), scores, hashes)
     )
-    states, states_again = scored_states(ids, scored), scored_states(ids, scored_again)
-    listed, is_known = checked.listed_states(ids, heads)
+    states, second_states = (
+        scored_states(ids, score_replies),
+        scored_states(ids, second_score_replies),
+    )
+    list_states, is_known = checked.parse_list_states(ids, heads)
     return {
         job: JobFacts(
             to_fields(before),
-            (*listed[job], *states[job]),
+            (*list_states[job], *states[job]),
             is_foreign=not isinstance(before, tuple),
             are_lists_known=is_known,
             has_groups=checked.has_groups,
         )
         for job, before, after in zip(ids, first, second, strict=True)
-        if before == after and states[job] == states_again[job]
+        if before == after and states[job] == second_states[job]
     }
 
 
 def _read_hashes(checked: CheckedQueue, jobs: Jobs) -> None:
     """Classify each hash as a job, a partial hash or foreign; find leftover logs and flow keys."""
-    link, key = checked.link, checked.queue.key
+    conn, key = checked.link, checked.queue.key
     batches = []
     for job, facts in jobs.items():
         commands: list[Command] = [("EXISTS", key(job + b":lock"))]
@@ -89,8 +92,8 @@ def _read_hashes(checked: CheckedQueue, jobs: Jobs) -> None:
             commands += [("TYPE", key(job + b":" + part.encode())) for part in layout.JOB_PARTS]
             commands.append(("HLEN", key(job)))
         batches.append(commands)
-    small = []
-    for job, (lock, *types, last) in zip([*jobs], ask_each(link, batches), strict=True):
+    small_hash_ids = []
+    for job, (lock, *types, last) in zip([*jobs], ask_each(conn, batches), strict=True):
         facts = jobs[job]._replace(is_locked=lock == 1)
         if facts.fields.timestamp:
             jobs[job] = facts._replace(is_job=last == 1, is_foreign=last != 1)
@@ -100,14 +103,16 @@ def _read_hashes(checked: CheckedQueue, jobs: Jobs) -> None:
         is_large = count(last) > len(invariants.REMNANT_FIELDS)
         jobs[job] = facts._replace(parts=parts, is_foreign=facts.is_foreign or is_large)
         if count(last) and not is_large:
-            small.append(job)
-    for job, names in zip(small, ask(link, [("HKEYS", key(job)) for job in small]), strict=True):
+            small_hash_ids.append(job)
+    for job, names in zip(
+        small_hash_ids, ask(conn, [("HKEYS", key(job)) for job in small_hash_ids]), strict=True
+    ):
         if b"timestamp" in strings(names) or not names:  # the id is in use again
             del jobs[job]
         else:
             jobs[job] = jobs[job]._replace(names=frozenset(strings(names)))
     for job, facts in [*jobs.items()]:
-        if facts.fields.timestamp and facts.is_foreign and ask(link, [("EXISTS", key(job))]) == [0]:
+        if facts.fields.timestamp and facts.is_foreign and ask(conn, [("EXISTS", key(job))]) == [0]:
             del jobs[job]
 
 
@@ -127,12 +132,14 @@ def _read_parents(checked: CheckedQueue, jobs: Jobs) -> None:
 
 def _read_outcomes(checked: CheckedQueue, jobs: Jobs) -> None:
     """Determine which finished orphans failed. A completed job can have a `failedReason` too."""
-    ended = [job for job, facts in jobs.items() if facts.fields.finishedOn and not facts.states]
+    finished_ids = [
+        job for job, facts in jobs.items() if facts.fields.finishedOn and not facts.states
+    ]
     batches = (
         [("HEXISTS", checked.queue.key(job), name) for name in ("failedReason", "returnvalue")]
-        for job in ended
+        for job in finished_ids
     )
-    for job, (reason, result) in zip(ended, ask_each(checked.link, batches), strict=True):
+    for job, (reason, result) in zip(finished_ids, ask_each(checked.link, batches), strict=True):
         jobs[job] = jobs[job]._replace(has_failed=reason == 1 and result != 1)
 
 
@@ -143,8 +150,10 @@ def _find_displaced(checked: CheckedQueue, jobs: Jobs) -> None:
         commands = [("HMGET", other.key(job), "timestamp", "opts") for job in missing]
         for job, reply in zip(missing, checked.link.call_all(commands), strict=True):
             match reply:
-                case (bytes() as added, bytes()) if not jobs[job].displaced_to:
-                    jobs[job] = jobs[job]._replace(displaced_to=other, displaced_timestamp=added)
+                case (bytes() as timestamp, bytes()) if not jobs[job].displaced_to:
+                    jobs[job] = jobs[job]._replace(
+                        displaced_to=other, displaced_timestamp=timestamp
+                    )
 
 
 def _find_rivals(checked: CheckedQueue, jobs: Jobs) -> None:
@@ -161,11 +170,11 @@ def _find_rivals(checked: CheckedQueue, jobs: Jobs) -> None:
         for rival in rivals if ids else ():
             exists = [("HEXISTS", rival.queue.key(job), "opts") for job in ids]
             before = ask(checked.link, exists)
-            listed, is_known = rival.held(ids)
+            listed_ids, is_known = rival.find_ids_in_any_state(ids)
             for job, *has_own_hash in zip(ids, before, ask(checked.link, exists), strict=True):
                 if rival.queue != name and 1 in has_own_hash:
                     continue
-                if job in listed:
+                if job in listed_ids:
                     jobs[job] = jobs[job]._replace(rival=rival.queue)
                 elif not is_known:
                     jobs[job] = jobs[job]._replace(are_rivals_known=False)
@@ -188,8 +197,8 @@ def _find_claims(checked: CheckedQueue, jobs: Jobs) -> None:
         return
     claimed = set(unlisted if checked.is_displaced else ())
     for host, prefix in checked.hosts:
-        listed, is_known = host.held([prefix + job for job in unlisted])
-        ids = [job for job in unlisted if prefix + job in listed or not is_known]
+        listed_ids, is_known = host.find_ids_in_any_state([prefix + job for job in unlisted])
+        ids = [job for job in unlisted if prefix + job in listed_ids or not is_known]
         host_hashes = ask(checked.link, [("HEXISTS", host.queue.key(job), "opts") for job in ids])
         claimed.update(
             job for job, exists in zip(ids, host_hashes, strict=True) if prefix or exists != 1
@@ -210,28 +219,30 @@ def _counted(states: Sequence[str]) -> list[str]:
 
 
 def _evidence(kind: Kind, job: JobFacts, now_ms: int) -> str:
-    def ago(at_ms: bytes | None) -> str:
+    def format_age(at_ms: bytes | None) -> str:
         return f"{lasting(max(0, now_ms - count(at_ms)) / 1000)} ago"
 
     fields = job.fields
     if kind is Kind.PARENT_GONE:
         return f"its parent {printable(text(fields.parentKey))} does not exist"
     if job.states:
-        where = f"it is in {' and '.join(_counted(job.states))}"
+        description = f"it is in {' and '.join(_counted(job.states))}"
         if job.rival:
-            where += f", and {job.rival} lists it too"
+            description += f", and {job.rival} lists it too"
         elif job.displaced_to:
-            where += f", and its hash is stored under {job.displaced_to}"
+            description += f", and its hash is stored under {job.displaced_to}"
         elif not job.is_job:
-            where += ", but has no job hash"
-        return where
+            description += ", but has no job hash"
+        return description
     if kind is Kind.UNKNOWN_KEYS:
         return ""
     if fields.finishedOn and job.is_job:
-        return f"it {'failed' if job.has_failed else 'finished'} {ago(fields.finishedOn)}"
+        return f"it {'failed' if job.has_failed else 'finished'} {format_age(fields.finishedOn)}"
     if job.is_job:
-        started = f", and last started {ago(fields.processedOn)}" if fields.processedOn else ""
-        return f"it was added {ago(fields.timestamp)}{started}"
+        started = (
+            f", and last started {format_age(fields.processedOn)}" if fields.processedOn else ""
+        )
+        return f"it was added {format_age(fields.timestamp)}{started}"
     names = sorted(map(text, job.names)) or job.parts
     return f"it contains only {', '.join(names)}"
 
@@ -240,9 +251,9 @@ def inspect_high_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[Fi
     """Yield findings for jobs with auto-generated IDs that are ahead of the ID counter."""
     key = checked.queue.key
     (counter,) = ask(checked.link, [("GET", key("id"))])
-    above = [job for job in ids if int(job) > count(counter)]
-    replies = ask(checked.link, [("HGET", key(job), "opts") for job in above])
-    for job, options in zip(above, replies, strict=True):
+    ids_above_counter = [job for job in ids if int(job) > count(counter)]
+    replies = ask(checked.link, [("HGET", key(job), "opts") for job in ids_above_counter])
+    for job, options in zip(ids_above_counter, replies, strict=True):
         if isinstance(options, bytes) and b'"jobId"' not in options:
             yield Finding(
                 Kind.COUNTER_BEHIND, job, evidence=f"the ID counter is at {count(counter)}"

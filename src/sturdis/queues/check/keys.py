@@ -93,12 +93,12 @@ class Census:
         measure: bool,
     ) -> None:
         self._link, self._queues, self._chosen = link, queues, chosen
-        self._possible, self._measure = possible, measure
+        self._candidate_queues, self._measure = possible, measure
         self._owners = layout.Owners(queues)
         self._db = db
         self._prefixes = {"bull", *(queue.prefix for queue in queues)}
         bases = {*self._prefixes, *(queue.prefix for queue in possible)}
-        self._starts = {prefix.encode().partition(b":")[0] for prefix in bases}
+        self._prefix_roots = {prefix.encode().partition(b":")[0] for prefix in bases}
         self.shares: dict[tuple[Queue, str], Tally] = defaultdict(Tally)
         self.remains: dict[Queue, Tally] = defaultdict(Tally)
         """Job hashes and logs under a name that is not an existing queue."""
@@ -113,49 +113,57 @@ class Census:
         """Account for a page of keys."""
         relevant = []
         for key in keys:
-            place = self._owners.locate(key)
-            if place and place[0] not in self._chosen:
+            location = self._owners.locate(key)
+            if location and location[0] not in self._chosen:
                 continue
-            former_queue = None if place else self._former_queue(key)
-            if measure_outside or place or former_queue:
-                relevant.append((key, place, former_queue))
+            former_queue = None if location else self._find_deleted_queue(key)
+            if measure_outside or location or former_queue:
+                relevant.append((key, location, former_queue))
         by_queue: dict[Queue, list[_Key]] = defaultdict(list)
         former = []
-        for (key, place, queue), size in zip(relevant, self._sizes(relevant), strict=True):
-            if place:
-                by_queue[place[0]].append(_Key(place[1], size))
+        for (key, location, queue), size in zip(
+            relevant, self._measure_sizes(relevant), strict=True
+        ):
+            if location:
+                by_queue[location[0]].append(_Key(location[1], size))
             elif queue:
                 former.append((key, queue, size))
             else:
-                self._add_outside(key, size)
-        self._add_former(former)
-        self._add_queues(by_queue)
+                self._add_non_queue_key(key, size)
+        self._add_deleted_queue_keys(former)
+        self._add_queue_keys(by_queue)
 
-    def _sizes(self, keys: Sequence[tuple[bytes, object, object]]) -> list[int]:
+    def _measure_sizes(self, keys: Sequence[tuple[bytes, object, object]]) -> list[int]:
         if not self._measure:
             return [0] * len(keys)
-        commands = [(b"MEMORY", b"USAGE", key, b"SAMPLES", SAMPLES) for key, _place, _queue in keys]
+        commands = [
+            (b"MEMORY", b"USAGE", key, b"SAMPLES", SAMPLES) for key, _location, _queue in keys
+        ]
         sizes = _call(self._link, commands)
         if sizes and fallbacks.lacks_command(sizes[0]):
-            return fallbacks.estimated_sizes(self._link, [key for key, _place, _queue in keys])
+            return fallbacks.estimated_sizes(self._link, [key for key, _location, _queue in keys])
         return [size if isinstance(size, int) else 0 for size in sizes]
 
-    def _former_queue(self, key: bytes) -> Queue | None:
-        if key.partition(b":")[0] not in self._starts:
+    def _find_deleted_queue(self, key: bytes) -> Queue | None:
+        if key.partition(b":")[0] not in self._prefix_roots:
             return None
         names = holding(key, self._db)
         return next(
-            (name for name in names if name.prefix in self._prefixes or name in self._possible),
+            (
+                name
+                for name in names
+                if name.prefix in self._prefixes or name in self._candidate_queues
+            ),
             None,
         )
 
-    def _add_outside(self, key: bytes, size: int) -> None:
+    def _add_non_queue_key(self, key: bytes, size: int) -> None:
         prefix, colon, _rest = key.partition(b":")
         name = prefix + colon if colon else b""
         is_named = name in self.outside or len(self.outside) < MOST_PREFIXES
         self.outside[name if is_named else b"*"].add(size)
 
-    def _add_former(self, keys: Sequence[tuple[bytes, Queue, int]]) -> None:
+    def _add_deleted_queue_keys(self, keys: Sequence[tuple[bytes, Queue, int]]) -> None:
         commands = [
             command
             for key, _queue, _size in keys
@@ -169,13 +177,13 @@ class Census:
             is_job = isinstance(fields, tuple) and None not in fields
             is_log = kind == b"list" and suffix.endswith(b":logs") and suffix[:-5].isdigit()
             if ttl != -1 or not (is_job or is_log):
-                self._add_outside(key, size)
+                self._add_non_queue_key(key, size)
                 continue
             self.remains[queue].add(size, suffix)
             if is_job and invariants.is_own_id(suffix, strings(fields)[1]):
                 self.former.add(queue)
 
-    def _add_queues(self, by_queue: Mapping[Queue, Sequence[_Key]]) -> None:
+    def _add_queue_keys(self, by_queue: Mapping[Queue, Sequence[_Key]]) -> None:
         """Read the keys of all queues together, so that many small queues cost few round trips."""
         keys = [(queue, key) for queue, queue_keys in by_queue.items() for key in queue_keys]
         commands = [
@@ -185,18 +193,20 @@ class Census:
             if key.suffix not in RESERVED
         ]
         hashes = iter(ask(self._link, commands))
-        owned: dict[Queue, list[_Owned]] = defaultdict(list)
+        job_keys: dict[Queue, list[_Owned]] = defaultdict(list)
         others = []
         for queue, key in keys:
             fields = None if key.suffix in RESERVED else next(hashes)
             if isinstance(fields, tuple) and fields[0]:
-                owned[queue].append(
+                job_keys[queue].append(
                     _Owned(*key, is_job=True, parent=fields[1], is_finished=bool(fields[2]))
                 )
             else:
                 others.append((queue, key))
         reads = [
-            (verb, queue.key(key.suffix)) for queue, key in others for verb in ("TYPE", "PTTL")
+            (command_name, queue.key(key.suffix))
+            for queue, key in others
+            for command_name in ("TYPE", "PTTL")
         ]
         replies = iter(ask(self._link, reads))
         for (queue, key), key_kind, kind, ttl in zip(
@@ -204,19 +214,21 @@ class Census:
         ):
             if kind == b"none":
                 continue
-            if job_key := self._add_other(queue, key, key_kind, kind, expires=ttl != -1):
-                owned[queue].append(job_key)
+            if job_key := self._add_auxiliary_key(queue, key, key_kind, kind, expires=ttl != -1):
+                job_keys[queue].append(job_key)
         ids = {
-            queue: [*{key.id: None for key in queue_keys}] for queue, queue_keys in owned.items()
+            queue: [*{key.id: None for key in queue_keys}] for queue, queue_keys in job_keys.items()
         }
         scores = ask_each(
-            self._link, (self._queues[queue].score_commands(ids[queue]) for queue in owned)
+            self._link, (self._queues[queue].build_score_commands(ids[queue]) for queue in job_keys)
         )
-        for (queue, queue_keys), reply in zip(owned.items(), scores, strict=True):
+        for (queue, queue_keys), reply in zip(job_keys.items(), scores, strict=True):
             states = scored_states(ids[queue], reply)
-            for job, listed in self._queues[queue].index.listed(queue, ids[queue]).items():
-                states[job] += listed
-            self._add_owned(queue, queue_keys, states)
+            for job, list_states in (
+                self._queues[queue].index.get_list_states(queue, ids[queue]).items()
+            ):
+                states[job] += list_states
+            self._add_job_keys(queue, queue_keys, states)
 
     def _classify(self, keys: Sequence[tuple[Queue, _Key]]) -> list[KeyKind]:
         """Classify keys by name.
@@ -224,24 +236,24 @@ class Census:
         For an ambiguous name, check whether its job or scheduler exists.
         """
         kinds = [layout.classify(key.suffix) for _queue, key in keys]
-        questions: list[tuple[int, KeyKind, Command]] = []
+        lookups: list[tuple[int, KeyKind, Command]] = []
         for index, (queue, key) in enumerate(keys):
             part = layout.as_job_key(key.suffix)
             if part and part != kinds[index]:
-                questions.append((index, part, ("HEXISTS", queue.key(part.owner), "opts")))
+                lookups.append((index, part, ("HEXISTS", queue.key(part.owner), "opts")))
             if key.suffix.startswith(layout.SCHEDULED):
                 member = key.suffix.removeprefix(layout.SCHEDULED)
                 scheduler = KeyKind(Role.SCHEDULER, "hash", member)
-                questions.append((index, scheduler, ("ZSCORE", queue.key("repeat"), member)))
+                lookups.append((index, scheduler, ("ZSCORE", queue.key("repeat"), member)))
                 if layout.scheduler_of(key.suffix):
                     kinds[index] = KeyKind(Role.JOB, "hash", key.suffix)
-        replies = ask(self._link, [command for _at, _kind, command in questions])
-        for (index, kind, _command), reply in zip(questions, replies, strict=True):
+        replies = ask(self._link, [command for _index, _kind, command in lookups])
+        for (index, kind, _command), reply in zip(lookups, replies, strict=True):
             if reply == 1 or isinstance(reply, bytes):
                 kinds[index] = kind
         return kinds
 
-    def _add_other(
+    def _add_auxiliary_key(
         self, queue: Queue, key: _Key, key_kind: KeyKind, kind: Reply, *, expires: bool
     ) -> _Owned | None:
         """Account for a key that is not a job's hash, or return it if it belongs to a job id."""
@@ -249,7 +261,7 @@ class Census:
         is_expected = expected is None or kind == expected.encode()
         if key.suffix in layout.QUEUE_KEYS and (is_expected or role in VITAL):
             if not is_expected:
-                self._suspect(queue, Topic.OWN_KEY, [(key.suffix, 0)])
+                self._add_suspects(queue, Topic.OWN_KEY, [(key.suffix, 0)])
         elif role is Role.JOB_PART and is_expected:
             return _Owned(owner, key.size)
         elif key.suffix.partition(b":")[0] == b"groups" and role is not Role.LOCK:
@@ -262,14 +274,14 @@ class Census:
         else:
             self.shares[queue, OTHER].add(key.size)
             if role is Role.DEDUPLICATION and kind == b"string" and not expires:
-                self._suspect(queue, Topic.DEDUPLICATION, [(owner, 0)])
+                self._add_suspects(queue, Topic.DEDUPLICATION, [(owner, 0)])
         return None
 
-    def _add_owned(
+    def _add_job_keys(
         self, queue: Queue, keys: Sequence[_Owned], states: Mapping[bytes, Sequence[str]]
     ) -> None:
         checked = self._queues[queue]
-        counter, unread = checked.snapshot.counter, checked.unread_list
+        counter, unread = checked.snapshot.counter, checked.assumed_states
         suspects, above_counter = [], []
         children: dict[bytes, list[bytes]] = defaultdict(list)
         for job, size, is_job, is_remnant, parent, is_finished in keys:
@@ -288,12 +300,12 @@ class Census:
         exists = _call(self._link, [("EXISTS", parent) for parent in children])
         for ids, parent_exists in zip(children.values(), exists, strict=True):
             suspects += [(job, 0) for job in ids if parent_exists == 0]
-        self._suspect(queue, Topic.JOB, suspects)
-        self._suspect(queue, Topic.HIGH_ID, above_counter)
+        self._add_suspects(queue, Topic.JOB, suspects)
+        self._add_suspects(queue, Topic.HIGH_ID, above_counter)
 
-    def _suspect(self, queue: Queue, topic: Topic, sizes: Sequence[tuple[bytes, int]]) -> None:
+    def _add_suspects(self, queue: Queue, topic: Topic, sizes: Sequence[tuple[bytes, int]]) -> None:
         if sizes:
-            self.suspects += self._queues[queue].index.suspect(queue, topic, sizes)
+            self.suspects += self._queues[queue].index.add_suspects(queue, topic, sizes)
 
 
 def _call(link: Link, commands: Sequence[tuple[bytes | str | int, ...]]) -> Sequence[Reply]:

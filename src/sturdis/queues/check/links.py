@@ -44,20 +44,20 @@ def inspect_parents(
     ]
     # The parent is stuck even if the reason cannot be read.
     reasons = budget.call_all(checked.link, errors)
-    for ((job, kind), child), added, reason in zip(
+    for ((job, kind), child), timestamp, reason in zip(
         first_child.items(), timestamps, reasons, strict=True
     ):
-        if not isinstance(added, bytes):
+        if not isinstance(timestamp, bytes):
             continue  # reported as a job without data
         evidence = (
             f"it is waiting for {printable(text(child))}" if child else "it has no dependencies"
         )
         if kind is Kind.CHILD_FAILED and isinstance(reason, bytes):
             evidence += f", which failed: {printable(error_line(text(reason)))}"
-        place = owners.locate(child)
-        base = place[0].base_bytes if place else child.rpartition(b":")[0]
-        failed = child[len(base) + 1 :] if kind is Kind.CHILD_FAILED else b""
-        yield Finding(kind, job, added, evidence, related=base, child=failed)
+        location = owners.locate(child)
+        base = location[0].base_bytes if location else child.rpartition(b":")[0]
+        failed_child_id = child[len(base) + 1 :] if kind is Kind.CHILD_FAILED else b""
+        yield Finding(kind, job, timestamp, evidence, related=base, child=failed_child_id)
 
 
 def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iterator[Finding]:
@@ -82,11 +82,11 @@ def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iter
         if (current_owner, ttl) == (job, -1) and invariants.is_deduplication_stale(
             name, fields, stored_name
         ):
-            heals = releases.heals_deduplication(checked.snapshot.release)
-            if heals and ask(link, [("EXISTS", key(job))])[0] == 0:
+            replaces_stale_keys = releases.heals_deduplication(checked.snapshot.release)
+            if replaces_stale_keys and ask(link, [("EXISTS", key(job))])[0] == 0:
                 continue  # the next add replaces the key
-            fate = "has finished" if fields.finishedOn else "is gone"
-            evidence = f"its job {printable(text(job))} {fate}"
+            job_status = "has finished" if fields.finishedOn else "is gone"
+            evidence = f"its job {printable(text(job))} {job_status}"
             if stored_name == name or _was_deduplicated(checked, name, job, fields):
                 yield Finding(Kind.DEDUPLICATION_STALE, name, job, evidence)
             else:
@@ -100,8 +100,8 @@ def _was_deduplicated(checked: CheckedQueue, name: bytes, job: bytes, fields: Jo
 
     Either an event names the key, or its value is the id of a known job whose hash is gone.
     """
-    known = check_evidence.known_ids(checked, [b"de:" + name, job])
-    return b"de:" + name in known or (job in known and not fields.timestamp)
+    known_ids = check_evidence.known_ids(checked, [b"de:" + name, job])
+    return b"de:" + name in known_ids or (job in known_ids and not fields.timestamp)
 
 
 def inspect_own_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterator[Finding]:
@@ -133,26 +133,26 @@ def inspect_schedulers(checked: CheckedQueue, now_ms: int, *, is_sample: bool) -
             running.append((scheduler._replace(data=b""), job._replace(options=b"")))
         else:
             jobless.append((scheduler, job))
-    taken = {job.id for _scheduler, job in running}
+    matched_ids = {job.id for _scheduler, job in running}
     (active,) = ask(checked.link, [("LRANGE", checked.queue.key("active"), 0, 999)])
     is_adding = any(job.startswith(layout.SCHEDULED) for job in strings(active))
     for scheduler, last in jobless:
         if not scheduler.has_template and is_adding and scheduler.due_ms > now_ms:
             continue  # older versions advance the time first and add the job in a second call
-        if job := _job_by_time(checked, scheduler, taken):
+        if job := _job_by_time(checked, scheduler, matched_ids):
             running.append((scheduler, job))
         elif kind := model.judge(scheduler, last, now_ms):
             yield _finding(kind, scheduler, _why_dead(scheduler, last, now_ms))
     for scheduler, job in running:
         if (kind := model.judge(scheduler, job, now_ms)) and not checked.snapshot.is_paused:
-            late = lasting((now_ms - scheduler.due_ms) / 1000)
-            yield _finding(kind, scheduler, f"its next job was due {late} ago")
+            delay = lasting((now_ms - scheduler.due_ms) / 1000)
+            yield _finding(kind, scheduler, f"its next job was due {delay} ago")
     for scheduler, kind in model.duplicates(running):
         # In backticks a key with a cron pattern stays on one line, so that it can be copied.
         name = printable(text(scheduler.id))
         key = "" if scheduler.has_template else f" with legacy key `{name}`"
         yield Finding(kind, scheduler.id, label=f"{scheduler}{key}")
-    yield from _stray_jobs(checked, taken, now_ms)
+    yield from _stray_jobs(checked, matched_ids, now_ms)
 
 
 def _read_schedulers(
@@ -170,27 +170,27 @@ def _read_schedulers(
             batch = members[start : start + BATCH]
             for scheduler, job in schedulers.read(checked.link, checked.queue, batch, runs):
                 if job and job.is_finished and job.id in _pending_at(checked, scheduler.due_ms):
-                    yield scheduler, job.added_again()  # deeper in a list than `read` looks
+                    yield scheduler, job.as_unfinished()  # deeper in a list than `read` looks
                 else:
                     yield scheduler, job
 
 
 def _pending_at(checked: CheckedQueue, due_ms: int) -> Iterator[bytes]:
     """Yield the ids of schedulers' unfinished jobs that are due at exactly `due_ms`."""
-    return checked.index.scheduled(checked.queue, due_ms, due_ms)
+    return checked.index.iter_scheduled_jobs(checked.queue, due_ms, due_ms)
 
 
 def _job_by_time(
-    checked: CheckedQueue, scheduler: Scheduler, taken: set[bytes]
+    checked: CheckedQueue, scheduler: Scheduler, matched_ids: set[bytes]
 ) -> ScheduledJob | None:
     """Find a legacy repeatable's next job by its due time, where its id cannot be derived."""
     if scheduler.has_template:
         return None
     same_time = _pending_at(checked, scheduler.due_ms)
-    ids = [*islice((job for job in same_time if job not in taken), BATCH)]
+    ids = [*islice((job for job in same_time if job not in matched_ids), BATCH)]
     for job in schedulers.read_jobs(checked.link, checked.queue, ids):
         if not job.is_finished:
-            taken.add(job.id)
+            matched_ids.add(job.id)
             return job
     return None
 
@@ -210,10 +210,14 @@ def _finding(kind: Kind, scheduler: Scheduler, evidence: str) -> Finding:
     return Finding(kind, scheduler.id, b"%d" % scheduler.due_ms, evidence, str(scheduler))
 
 
-def _stray_jobs(checked: CheckedQueue, taken: set[bytes], now_ms: int) -> Iterator[Finding]:
+def _stray_jobs(checked: CheckedQueue, matched_ids: set[bytes], now_ms: int) -> Iterator[Finding]:
     """Yield findings for future scheduled jobs that do not match any scheduler's next run."""
     link, key = checked.link, checked.queue.key
-    future = (job for job in checked.index.scheduled(checked.queue, now_ms) if job not in taken)
+    future = (
+        job
+        for job in checked.index.iter_scheduled_jobs(checked.queue, now_ms)
+        if job not in matched_ids
+    )
     while ids := [*islice(future, BATCH)]:
         batches = (
             [

@@ -53,7 +53,7 @@ def problems_of(
     """
     for queue in check.chosen:
         by_kind: dict[Kind, Problem] = {}
-        for kind, cases, size, _squares in check.index.totals(LAST_ROUND, queue):
+        for kind, cases, size, _squares in check.index.iter_totals(LAST_ROUND, queue):
             first = [*islice(check.index.findings(LAST_ROUND, queue, kind), EXAMPLES)]
             by_kind[kind] = to_problem(queue, first, cases, size)
         if unknown := check.census.shares.get((queue, Kind.UNKNOWN_KEYS.value)):
@@ -65,23 +65,27 @@ def problems_of(
                 examples=(*_names(unknown.examples), *hashes.examples)[:EXAMPLES],
             )
         yield from by_kind.values()
-    for queue, tally in _remains(check) if check.is_whole else ():
-        examples = _names(tally.examples)
-        yield Problem(_kind_of_remains(check, queue), queue, tally.count, examples, size=tally.size)
+    for queue, stats in _remains(check) if check.is_whole else ():
+        examples = _names(stats.examples)
+        yield Problem(_kind_of_remains(check, queue), queue, stats.count, examples, size=stats.size)
     if connected is not None:
         yield from _abandoned(check, connected)
 
 
 def to_problem(queue: Queue, first: Sequence[Finding], cases: int, size: int = 0) -> Problem:
     """Return a problem with some of its findings as examples."""
-    leading = first[0]
+    first_finding = first[0]
     examples = tuple(finding.label or escaped(text(finding.name)) for finding in first)
     children = (
-        finding.child for finding in first if finding.child and finding.related == leading.related
+        finding.child
+        for finding in first
+        if finding.child and finding.related == first_finding.related
     )
-    related, ids = at_base(leading.related, queue.db), tuple(map(to_text, children))
-    name = to_text(leading.name)
-    return Problem(leading.kind, queue, cases, examples, leading.evidence, size, related, ids, name)
+    related, ids = at_base(first_finding.related, queue.db), tuple(map(to_text, children))
+    name = to_text(first_finding.name)
+    return Problem(
+        first_finding.kind, queue, cases, examples, first_finding.evidence, size, related, ids, name
+    )
 
 
 def _names(suffixes: Iterable[bytes]) -> tuple[str, ...]:
@@ -97,7 +101,7 @@ def _remains(check: DatabaseCheck) -> list[tuple[Queue, Tally]]:
         return []
     hosted = {other for queue in check.queues for other in invariants.unprefixed(queue)}
     leftover = {
-        queue: tally for queue, tally in check.census.remains.items() if queue not in hosted
+        queue: stats for queue, stats in check.census.remains.items() if queue not in hosted
     }
     parts = ("meta", "stalled-check", *(state.part for state in STATES))
     exists = ask_each(
@@ -126,11 +130,11 @@ def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> I
         for queue in idle
     )
     now_ms = clock.now_ms()
-    for queue, latest, (has_worker, newest, delayed, *ended) in zip(
+    for queue, latest, (has_worker, newest, delayed, *finished_replies) in zip(
         idle, events.newest(check.link, idle, 1), ask_each(check.link, batches), strict=True
     ):
         event_ms = latest[0].time_ms if latest else 0
-        last_ms = max(event_ms, _score(delayed) // DELAY_UNIT, *map(_score, ended))
+        last_ms = max(event_ms, _score(delayed) // DELAY_UNIT, *map(_score, finished_replies))
         if has_worker or latest is None or now_ms - last_ms < ABANDONED_MS:
             continue
         if isinstance(newest, bytes):
@@ -154,25 +158,25 @@ def shares_of(check: DatabaseCheck) -> Iterator[MemoryShare]:
         return
     fraction = check.scanned / check.total if check.scanned else 1.0
     yield from _own_keys(check)
-    for (queue, name), tally in check.census.shares.items():
-        share = _share(queue, name, tally, fraction)
+    for (queue, name), stats in check.census.shares.items():
+        share = _share(queue, name, stats, fraction)
         yield share if name in _SHARES else replace(share, count=0)  # `_own_keys` has the count
     for queue in check.chosen:
-        rest = Tally(*check.index.suspected(queue))
-        for kind, cases, size, squares in check.index.totals(LAST_ROUND, queue):
+        rest = Tally(*check.index.get_suspect_totals(queue))
+        for kind, cases, size, squares in check.index.iter_totals(LAST_ROUND, queue):
             if size and kind.value in _SHARES:
                 yield _share(queue, kind.value, Tally(cases, size, squares), fraction)
                 rest.count, rest.size = rest.count - cases, rest.size - size
         if rest.size > 0:
             yield _share(queue, MOVING, rest, fraction)
     leftover = dict(_remains(check))
-    for queue, tally in check.census.remains.items():
+    for queue, stats in check.census.remains.items():
         name = _kind_of_remains(check, queue).value if queue in leftover else MOVING
-        yield _share(queue, name, tally, fraction)
-    for prefix, tally in check.census.outside.items():
-        shown = {b"": "without a colon", b"*": "with less common prefixes"}.get(prefix)
-        what = f"other keys {shown or printable(text(prefix)) + '*'}"
-        yield replace(_share(None, "keys", tally, fraction), what=what)
+        yield _share(queue, name, stats, fraction)
+    for prefix, stats in check.census.outside.items():
+        label = {b"": "without a colon", b"*": "with less common prefixes"}.get(prefix)
+        what = f"other keys {label or printable(text(prefix)) + '*'}"
+        yield replace(_share(None, "keys", stats, fraction), what=what)
 
 
 def _own_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
@@ -187,12 +191,12 @@ def _own_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
                 yield _share(checked.queue, kind, Tally(counts.get(kind, 1), size), 1.0)
 
 
-def _share(queue: Queue | None, kind: str, tally: Tally, fraction: float) -> MemoryShare:
+def _share(queue: Queue | None, kind: str, stats: Tally, fraction: float) -> MemoryShare:
     what = _SHARES.get(kind) or (kind if kind == "events" else f"{kind} jobs")
-    error = NORMAL * math.sqrt(tally.squares * (1 - fraction)) / fraction
-    number, size = round(tally.count / fraction), round(tally.size / fraction)
+    error = NORMAL * math.sqrt(stats.squares * (1 - fraction)) / fraction
+    number, size = round(stats.count / fraction), round(stats.size / fraction)
     return MemoryShare(
-        f"{what} in {queue}", queue, kind, number, size, round(error), tally.children
+        f"{what} in {queue}", queue, kind, number, size, round(error), stats.children
     )
 
 
@@ -200,12 +204,12 @@ def merge_shares(shares: Iterable[MemoryShare]) -> tuple[MemoryShare, ...]:
     """Merge memory shares that have the same label, and sort them largest first."""
     merged: dict[str, MemoryShare] = {}
     for share in shares:
-        same = merged.get(share.what, replace(share, count=0, size=0, error=0, children=0))
+        existing = merged.get(share.what, replace(share, count=0, size=0, error=0, children=0))
         merged[share.what] = replace(
-            same,
-            count=same.count + share.count,
-            size=same.size + share.size,
-            error=round(math.hypot(same.error, share.error)),
-            children=same.children + share.children,
+            existing,
+            count=existing.count + share.count,
+            size=existing.size + share.size,
+            error=round(math.hypot(existing.error, share.error)),
+            children=existing.children + share.children,
         )
     return tuple(sorted(merged.values(), key=lambda share: -share.size))

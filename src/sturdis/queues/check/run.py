@@ -100,9 +100,9 @@ class Checked(Struct, frozen=True):
         """Yield the individual findings of a problem."""
         return self.index.findings(LAST_ROUND, problem.queue, problem.kind)
 
-    def finding(self, problem: Problem, name: bytes) -> Finding | None:
+    def get_finding(self, problem: Problem, name: bytes) -> Finding | None:
         """Return a problem's finding for this job id or name; None if there is none."""
-        return self.index.finding(LAST_ROUND, problem.queue, problem.kind, name)
+        return self.index.get_finding(LAST_ROUND, problem.queue, problem.kind, name)
 
 
 def can_measure(link: Link) -> bool:
@@ -150,13 +150,13 @@ def _accept(report: Report, rules: ignoring.Rules) -> Report:
     problems: list[Problem] = []
     accepted: list[Problem] = []
     for problem in report.problems:
-        is_accepted = rules.accept(problem.ids, problem.queue.name, problem.queue.prefix)
+        is_accepted = rules.should_ignore(problem.ids, problem.queue.name, problem.queue.prefix)
         (accepted if is_accepted else problems).append(problem)
     return replace(
         report,
         problems=tuple(problems),
         accepted=tuple(accepted),
-        accepts_gaps=not report.is_complete and rules.accept_unseen(GAPS),
+        accepts_gaps=not report.is_complete and rules.should_ignore_unavailable(GAPS),
     )
 
 
@@ -172,27 +172,29 @@ def checking(
     progress: Progress | None = None,
 ) -> Iterator[Checked]:
     """Run `check`, and keep the individual findings available until the block ends."""
-    on_progress: Callable[[str], None] = progress or (lambda _doing: None)
+    on_progress: Callable[[str], None] = progress or (lambda _message: None)
     with Masters(link, one_node=one_node) as masters, spill(check_index.SCHEMA) as database:
         index = Index(database)
         databases, coverage = _known(found) if found else _search(masters, budget, on_progress)
         _add_named(databases, names)
         parts = [(name, db) for db in databases for name in masters.links]
-        connected = search.workers(masters)
+        workers = search.workers(masters)
         checks: list[DatabaseCheck] = []
         problems: list[Problem] = []
         shares: list[MemoryShare] = []
         for name, db in parts:
             if name not in masters.links:
                 continue
-            snapshots, possible = databases[db]
-            on_master = [snapshot for snapshot in snapshots if masters.is_on(name, snapshot.queue)]
-            with masters.using(name) as master, keyspace.selected(master, db):
+            snapshots, candidates = databases[db]
+            on_master = [
+                snapshot for snapshot in snapshots if masters.owns_queue(name, snapshot.queue)
+            ]
+            with masters.use_master(name) as master, keyspace.selected(master, db):
                 db_check = DatabaseCheck(
-                    master, db, index, on_master, possible, names=names, measure=measure
+                    master, db, index, on_master, candidates, names=names, measure=measure
                 )
-                db_check.run(budget.share(len(parts)), on_progress)
-                problems += problems_of(db_check, connected)
+                db_check.run(budget.split(len(parts)), on_progress)
+                problems += problems_of(db_check, workers)
                 shares += shares_of(db_check)
                 checks.append(db_check)
         _require_keys(link, names, checks)
@@ -213,7 +215,7 @@ def _known(result: QueueSearch) -> tuple[_Databases, Coverage]:
 
 
 def _search(masters: Masters, budget: Budget, progress: Progress) -> tuple[_Databases, Coverage]:
-    def searching(coverage: Coverage) -> None:
+    def report_progress(coverage: Coverage) -> None:
         progress(
             f"looking for queues: searched {coverage.keys_searched:,} of {coverage.keys:,} keys"
         )
@@ -222,19 +224,19 @@ def _search(masters: Masters, budget: Budget, progress: Progress) -> tuple[_Data
         masters,
         sample=500,
         seconds=budget.seconds,
-        own_db_only=masters.entry.is_of_db,
-        progress=searching,
+        own_db_only=masters.entry.has_explicit_db,
+        progress=report_progress,
     )
     databases: _Databases = {}
     unread: list[Queue] = []
-    for db, possible in result.databases.items():
+    for db, candidates in result.databases.items():
         snapshots: list[QueueSnapshot] = []
-        for name, link, on_master in masters.with_queues(possible.names):
-            with masters.using(name), keyspace.selected(link, db):
+        for name, link, on_master in masters.iter_queue_owners(candidates.names):
+            with masters.use_master(name), keyspace.selected(link, db):
                 snapshots += _read_permitted(link, on_master, unread)
         databases[db] = (
             snapshots,
-            frozenset(possible.names) - {snapshot.queue for snapshot in snapshots},
+            frozenset(candidates.names) - {snapshot.queue for snapshot in snapshots},
         )
     return databases, search.updated(result.coverage, masters, unread=len(unread))
 
@@ -244,7 +246,7 @@ def _read_permitted(link: Link, names: Sequence[Queue], unread: list[Queue]) -> 
     try:
         return queues.look(link, names)
     except RefusedError as error:
-        if not ErrorReply(str(error)).withheld:
+        if not ErrorReply(str(error)).is_command_unavailable:
             raise
     if len(names) == 1:
         unread += names
@@ -255,14 +257,14 @@ def _read_permitted(link: Link, names: Sequence[Queue], unread: list[Queue]) -> 
 def _add_named(databases: _Databases, names: Sequence[Queue]) -> None:
     """Add requested queues that no longer exist as empty ones, to check their leftover keys."""
     for db, (snapshots, _possible) in databases.items():
-        known = {snapshot.queue.base for snapshot in snapshots}
+        known_bases = {snapshot.queue.base for snapshot in snapshots}
         for name in dict.fromkeys(names):
-            if name.base not in known:
+            if name.base not in known_bases:
                 snapshots.append(QueueSnapshot(Queue(name.prefix, name.name, db)))
 
 
 def _require_keys(link: Link, names: Sequence[Queue], checks: Sequence[DatabaseCheck]) -> None:
-    existing = {queue.base for db_check in checks for queue in db_check.with_keys()}
+    existing = {queue.base for db_check in checks for queue in db_check.iter_nonempty_queues()}
     for name in names:
         if name.base not in existing:
             discovery.existing(link, name)
@@ -275,14 +277,14 @@ def _report(
     coverage: Coverage,
 ) -> Report:
     order = [*Kind]
-    chosen = [checked for db_check in checks for checked in db_check.chosen.values()]
+    checked_queues = [checked for db_check in checks for checked in db_check.chosen.values()]
     return Report(
         tuple(sorted(problems, key=lambda problem: (order.index(problem.kind), -problem.count))),
         merge_shares(shares),
-        tuple(queue for db_check in checks for queue in db_check.with_keys()),
+        tuple(queue for db_check in checks for queue in db_check.iter_nonempty_queues()),
         keys=sum(db_check.total for db_check in checks),
         keys_checked=sum(db_check.scanned for db_check in checks),
         coverage=coverage,
-        partial=tuple(checked.queue for checked in chosen if not checked.is_covered),
-        examined=tuple(checked.queue for checked in chosen if not checked.is_skipped),
+        partial=tuple(checked.queue for checked in checked_queues if not checked.is_covered),
+        examined=tuple(checked.queue for checked in checked_queues if not checked.is_skipped),
     )

@@ -62,7 +62,7 @@ class CheckedQueue:
         return self.snapshot.queue
 
     @property
-    def unread_list(self) -> tuple[str, ...]:
+    def assumed_states(self) -> tuple[str, ...]:
         """The state to assume for unindexed jobs: the longest list, or none if all were read."""
         counts = self.snapshot.counts
         longest = max(LISTS, key=lambda state: counts.get(state, 0))
@@ -73,7 +73,7 @@ class CheckedQueue:
         counts = self.snapshot.counts
         self.is_walked = True
         if any(counts.get(state) for state in LISTS):
-            for state, ids in self._list_pages(deadline):
+            for state, ids in self._iter_list_pages(deadline):
                 self._check_entries(state, ids)
                 step(len(ids))
         self.is_covered = self.is_walked
@@ -89,7 +89,7 @@ class CheckedQueue:
                     is_sample = deadline < float("inf")
                     stuck = flows.dead_ends(self.link, self.queue, ids, first_page_only=is_sample)
                     parents = {dead_end.parent: 0 for dead_end in stuck}
-                    self.index.suspect(self.queue, Topic.PARENT, parents.items())
+                    self.index.add_suspects(self.queue, Topic.PARENT, parents.items())
                 # Past the deadline, do not fetch a second page only to discard it.
                 has_more = not page and reader.PAGE <= len(ids) < counts[state]
                 if has_more and time.monotonic() > deadline:
@@ -101,11 +101,11 @@ class CheckedQueue:
         lengths = ask(self.link, [("LLEN", self.queue.key(part)) for part in LISTS.values()])
         self.is_walked = False
         if any(isinstance(length, int) and length >= SHORT // 2 for length in lengths):
-            for _page in self._list_pages(deadline):
+            for _page in self._iter_list_pages(deadline):
                 pass
 
-    def _list_pages(self, deadline: float) -> Iterator[tuple[str, Sequence[bytes]]]:
-        self.index.forget_listed(self.queue)
+    def _iter_list_pages(self, deadline: float) -> Iterator[tuple[str, Sequence[bytes]]]:
+        self.index.clear_list_entries(self.queue)
         paused = [("EXISTS", self.queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
         before, is_complete = ask(self.link, paused), True
         for state, part in LISTS.items():
@@ -114,9 +114,9 @@ class CheckedQueue:
                 self.link, self.queue.key(part), SAMPLE_PAGE_SIZE if is_sampled else PAGE
             )
             for entries in walk:
-                self.index.add_listed(self.queue, state, entries)  # Bull allows the id `0:0`
-                is_of_bull = self.snapshot.is_of_bull
-                yield state, [job for job in entries if is_of_bull or not is_marker(job)]
+                self.index.add_list_entries(self.queue, state, entries)  # Bull allows the id `0:0`
+                is_bull = self.snapshot.is_bull
+                yield state, [job for job in entries if is_bull or not is_marker(job)]
                 if time.monotonic() > deadline:
                     break
             is_complete &= walk.is_complete
@@ -130,7 +130,7 @@ class CheckedQueue:
         (existing,) = ask(self.link, [("EXISTS", *keys)])
         if existing != len(keys):
             replies = zip(ids, ask(self.link, [("EXISTS", key) for key in keys]), strict=True)
-            self.index.suspect(
+            self.index.add_suspects(
                 self.queue, Topic.JOB, [(job, 0) for job, exists in replies if exists == 0]
             )
         if state not in FINISHED:
@@ -139,34 +139,38 @@ class CheckedQueue:
                 self.queue, ((schedulers.time_of(job), job) for job in scheduled)
             )
 
-    def score_commands(self, ids: Sequence[bytes]) -> list[Command]:
+    def build_score_commands(self, ids: Sequence[bytes]) -> list[Command]:
         """Return the ZMSCORE commands whose replies `scored_states` parses."""
         return [("ZMSCORE", self.queue.key(state), *ids) for state in SCORED]
 
-    def list_commands(self) -> list[Command]:
-        """Return the LRANGE commands whose replies `listed_states` parses."""
+    def build_list_commands(self) -> list[Command]:
+        """Return the LRANGE commands whose replies `parse_list_states` parses."""
         return [("LRANGE", self.queue.key(part), 0, SHORT - 1) for part in LISTS.values()]
 
-    def listed_states(
+    def parse_list_states(
         self, ids: Sequence[bytes], heads: Sequence[Reply]
     ) -> tuple[dict[bytes, list[str]], bool]:
         """Return the lists that contain each id, and whether all lists were read completely."""
         states: dict[bytes, list[str]] = defaultdict(list)
         is_known = True
         for state, head in zip(LISTS, map(strings, heads), strict=True):
-            times = Counter(head)
-            walked = self.index.listed(self.queue, ids) if len(head) == SHORT else {}
+            occurrences = Counter(head)
+            indexed_states = (
+                self.index.get_list_states(self.queue, ids) if len(head) == SHORT else {}
+            )
             is_known &= len(head) < SHORT or self.is_walked
             for job in ids:
-                states[job] += [state] * max(times[job], walked.get(job, []).count(state))
+                states[job] += [state] * max(
+                    occurrences[job], indexed_states.get(job, []).count(state)
+                )
         return states, is_known
 
-    def held(self, ids: Sequence[bytes]) -> tuple[set[bytes], bool]:
+    def find_ids_in_any_state(self, ids: Sequence[bytes]) -> tuple[set[bytes], bool]:
         """Return the ids that are in any state, and whether all lists were read completely."""
-        replies = ask(self.link, [*self.score_commands(ids), *self.list_commands()])
-        scored = scored_states(ids, replies[: len(SCORED)])
-        listed, is_known = self.listed_states(ids, replies[len(SCORED) :])
-        return {job for job in ids if scored[job] or listed[job]}, is_known
+        replies = ask(self.link, [*self.build_score_commands(ids), *self.build_list_commands()])
+        zset_states = scored_states(ids, replies[: len(SCORED)])
+        list_states, is_known = self.parse_list_states(ids, replies[len(SCORED) :])
+        return {job for job in ids if zset_states[job] or list_states[job]}, is_known
 
 
 def scored_states(ids: Sequence[bytes], replies: Sequence[Reply]) -> dict[bytes, list[str]]:

@@ -36,78 +36,80 @@ def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
     """
     others = [other for other in checked.known if other.db == queue.db]
     hosts = {other for other in others if queue in invariants.unprefixed(other)}
-    link = checked.masters.link_of(queue)
-    with keyspace.selected(link, queue.db):
-        if any(ask(link, [("EXISTS", host.key("wait"), host.key("delayed")) for host in hosts])):
+    conn = checked.masters.get_connection(queue)
+    with keyspace.selected(conn, queue.db):
+        if any(ask(conn, [("EXISTS", host.key("wait"), host.key("delayed")) for host in hosts])):
             return False  # with a `keyPrefix`, their jobs would be among these keys
-        stamp = _activity(link, queue)
+        stamp = _activity(conn, queue)
     if export is not None:
         export_run.export(checked.masters.entry, export, [queue])
-    with keyspace.selected(link, queue.db):
-        for suffixes in _deletable_keys(link, queue, layout.Owners(others)):
+    with keyspace.selected(conn, queue.db):
+        for suffixes in _deletable_keys(conn, queue, layout.Owners(others)):
             case: list[str | bytes | int] = ["", stamp, len(suffixes), *suffixes]
-            if not all(scripts.run_cases(link, "repair", queue, 0, "delete", 0, *case)):
+            if not all(scripts.run_cases(conn, "repair", queue, 0, "delete", 0, *case)):
                 return False
     return True
 
 
-def _activity(link: Link, queue: Queue) -> bytes:
+def _activity(conn: Link, queue: Queue) -> bytes:
     """Return the ID counter and last event ID, joined in the format that fix.lua expects."""
-    (counter,) = ask(link, [("GET", queue.key("id"))])
-    last = events.last_id(link, queue).encode()
+    (counter,) = ask(conn, [("GET", queue.key("id"))])
+    last = events.last_id(conn, queue).encode()
     return b"%s|%s" % (counter if isinstance(counter, bytes) else b"", last)
 
 
-def _deletable_keys(link: Link, queue: Queue, owners: layout.Owners) -> Iterator[Sequence[bytes]]:
+def _deletable_keys(conn: Link, queue: Queue, owners: layout.Owners) -> Iterator[Sequence[bytes]]:
     """Yield batches of key suffixes to delete.
 
     The queue's fixed keys come last, since they are needed to detect new activity.
     """
     pattern = re.sub(r"([*?\[\]\\])", r"\\\1", queue.key("")) + "*"
-    for keys in steps(link, "MATCH", pattern, at_once=AT_ONCE):
-        places = filter(None, map(owners.locate, keys))
-        suffixes = [suffix for owner, suffix in places if owner == queue and suffix not in RESERVED]
-        if owned := [*_of_jobs(link, queue, suffixes), *_of_schedulers(link, queue, suffixes)]:
+    for keys in steps(conn, "MATCH", pattern, at_once=AT_ONCE):
+        locations = filter(None, map(owners.locate, keys))
+        suffixes = [
+            suffix for owner, suffix in locations if owner == queue and suffix not in RESERVED
+        ]
+        if owned := [*_of_jobs(conn, queue, suffixes), *_of_schedulers(conn, queue, suffixes)]:
             yield owned
-    yield [*_with_expected_type(link, queue, layout.QUEUE_KEYS)]
+    yield [*_with_expected_type(conn, queue, layout.QUEUE_KEYS)]
 
 
-def _of_jobs(link: Link, queue: Queue, suffixes: Sequence[bytes]) -> Iterator[bytes]:
+def _of_jobs(conn: Link, queue: Queue, suffixes: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the suffixes of job hashes, and of their logs, flow keys and deduplication keys.
 
     A hash counts as a job only if it has `timestamp` and `opts`, whatever its name.
     """
     batches = ([("HMGET", queue.key(suffix), "timestamp", "opts", "deid")] for suffix in suffixes)
-    referred: dict[bytes, KeyKind] = {}
-    for job, (fields,) in zip(suffixes, ask_each(link, batches), strict=True):
+    related_keys: dict[bytes, KeyKind] = {}
+    for job, (fields,) in zip(suffixes, ask_each(conn, batches), strict=True):
         match fields:
             case (bytes(), bytes(), name):
                 yield job
                 others = [b"%s:%s" % (job, part.encode()) for part in layout.JOB_PARTS]
                 others += [b"de:" + name, b"dn:" + name] if isinstance(name, bytes) else []
-                referred |= {
+                related_keys |= {
                     suffix: layout.as_job_key(suffix) or layout.classify(suffix)
                     for suffix in others
                 }
-    yield from _with_expected_type(link, queue, referred)
+    yield from _with_expected_type(conn, queue, related_keys)
 
 
-def _of_schedulers(link: Link, queue: Queue, suffixes: Sequence[bytes]) -> Iterator[bytes]:
+def _of_schedulers(conn: Link, queue: Queue, suffixes: Sequence[bytes]) -> Iterator[bytes]:
     hashes = [suffix for suffix in suffixes if suffix.startswith(layout.SCHEDULED)]
     commands = [
         ("ZSCORE", queue.key("repeat"), suffix.removeprefix(layout.SCHEDULED)) for suffix in hashes
     ]
     return (
         suffix
-        for suffix, due in zip(hashes, ask(link, commands), strict=True)
+        for suffix, due in zip(hashes, ask(conn, commands), strict=True)
         if isinstance(due, bytes)
     )
 
 
 def _with_expected_type(
-    link: Link, queue: Queue, kinds: Mapping[bytes, KeyKind]
+    conn: Link, queue: Queue, kinds: Mapping[bytes, KeyKind]
 ) -> Iterator[bytes]:
-    types = ask(link, [("TYPE", queue.key(suffix)) for suffix in kinds])
+    types = ask(conn, [("TYPE", queue.key(suffix)) for suffix in kinds])
     return (
         suffix
         for suffix, actual in zip(kinds, types, strict=True)

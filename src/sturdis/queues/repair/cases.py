@@ -91,11 +91,13 @@ def whole_jobs(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]
 
 
 def _add_keys(
-    link: Link, queue: Queue, kind: RedisType, wanted: Sequence[tuple[Case, bytes]]
+    link: Link, queue: Queue, kind: RedisType, requested_keys: Sequence[tuple[Case, bytes]]
 ) -> None:
-    types = ask(link, [("TYPE", queue.key(suffix)) for _case, suffix in wanted])
+    types = ask(link, [("TYPE", queue.key(suffix)) for _case, suffix in requested_keys])
     present = [
-        entry for entry, actual in zip(wanted, types, strict=True) if actual == kind.encode()
+        entry
+        for entry, actual in zip(requested_keys, types, strict=True)
+        if actual == kind.encode()
     ]
     keys = [queue.key(suffix) for _case, suffix in present]
     expiries = [*map(reader.expiry, ask(link, [("PTTL", key) for key in keys]))]
@@ -120,8 +122,8 @@ def listed_twice(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Cas
     cases = [Case(finding.name, finding.stamp) for finding in found]
     add_entries(link, queue, cases, SCORED)
     for part in ("wait", "paused"):
-        places = ask(link, [("LPOS", queue.key(part), case.name, "COUNT", 0) for case in cases])
-        for case, positions in zip(cases, places, strict=True):
+        replies = ask(link, [("LPOS", queue.key(part), case.name, "COUNT", 0) for case in cases])
+        for case, positions in zip(cases, replies, strict=True):
             case.entries += [(part, "")] * (len(positions) if isinstance(positions, tuple) else 0)
     return cases
 
@@ -185,16 +187,22 @@ def restarts(link: Link, queue: Queue, found: Sequence[Finding], now_ms: int) ->
     for finding in found:
         ids = [*layout.next_job_ids(finding.name, int(finding.stamp))]
         keys = (queue.key(suffix) for suffix in (layout.SCHEDULED + finding.name, *ids))
-        stored, *jobs = map(mapping, ask(link, [("HGETALL", key) for key in keys]))
-        scheduler = schedulers.Scheduler.of(finding.name, int(finding.stamp), stored)
-        template = schedulers.template_job(scheduler, stored, text(version).partition("bullmq:")[2])
+        scheduler_fields, *jobs = map(mapping, ask(link, [("HGETALL", key) for key in keys]))
+        scheduler = schedulers.Scheduler.from_hash(
+            finding.name, int(finding.stamp), scheduler_fields
+        )
+        template = schedulers.template_job(
+            scheduler, scheduler_fields, text(version).partition("bullmq:")[2]
+        )
         existing = ((job, fields) for job, fields in zip(ids, jobs, strict=True) if fields)
-        last_id, model = next(existing, (ids[0], template))
+        last_id, source_fields = next(existing, (ids[0], template))
         stem = last_id.rpartition(b":")[0]
         new_ids = [b"%s:%d" % (stem, ms) for ms in islice(schedulers.restart_times(scheduler), 100)]
-        taken = ask(link, [("EXISTS", queue.key(job)) for job in new_ids])
-        new_id = next((job for job, exists in zip(new_ids, taken, strict=True) if not exists), b"")
-        if new_id and (fields := schedulers.next_job(model, new_id, now_ms)):
+        exists_replies = ask(link, [("EXISTS", queue.key(job)) for job in new_ids])
+        new_id = next(
+            (job for job, exists in zip(new_ids, exists_replies, strict=True) if not exists), b""
+        )
+        if new_id and (fields := schedulers.next_job(source_fields, new_id, now_ms)):
             details = [new_id, last_id, *chain(*fields.items())]
             yield Case(finding.name, finding.stamp, details, undo_details=[new_id])
 

@@ -36,7 +36,7 @@ def stuck_parents(checked: Checked, outcomes: Sequence[Outcome]) -> Iterator[Pro
 def _problems(
     checked: Checked, queue: Queue, ids: Sequence[bytes], owners: layout.Owners
 ) -> Iterator[Problem]:
-    link = checked.masters.link_of(queue)
+    link = checked.masters.get_connection(queue)
     checked_queue = CheckedQueue(link, checked.index, QueueSnapshot(queue))
     by_kind: dict[Kind, list[Finding]] = defaultdict(list)
     with keyspace.selected(link, queue.db):

@@ -72,7 +72,7 @@ _OPAQUE = (Kind.JOB_GROUPED, Kind.JOB_DISPLACED, Kind.JOB_CONFLICT, Kind.JOB_SHA
 
 def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue] = ()) -> Plan:
     """Plan the fixes. Queues in `partial` get none, since their states were not fully read."""
-    parents = choices.stuck_parents or None
+    parent_action = choices.stuck_parents or None
     # Order matters. The counter is raised first, so that new jobs cannot reuse a repaired id. A
     # parent collects a finished child's result before that child is deleted.
     actions: Mapping[Kind, Action | None] = {
@@ -83,9 +83,9 @@ def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue
         Kind.JOB_MISSING: "unlist",
         Kind.DANGLING: "unlist",
         Kind.CHILD_COMPLETED: "collect",
-        Kind.CHILD_FAILED: parents,
-        Kind.CHILD_GONE: parents,
-        Kind.NO_CHILDREN: parents,
+        Kind.CHILD_FAILED: parent_action,
+        Kind.CHILD_GONE: parent_action,
+        Kind.NO_CHILDREN: parent_action,
         Kind.DEDUPLICATION_STALE: "forget",
         Kind.JOB_LOST: choices.lost_jobs or None,
         Kind.FAILED_ORPHAN: choices.failed_jobs or None,
@@ -100,15 +100,19 @@ def plan(problems: Iterable[Problem], choices: Choices, partial: Container[Queue
         Kind.QUEUE_ABANDONED: "delete" if choices.abandoned else None,
     }
     problems = [*problems]
-    opaque = {problem.queue for problem in problems if problem.kind in _OPAQUE}
-    steps, left = [], []
+    unexportable_queues = {problem.queue for problem in problems if problem.kind in _OPAQUE}
+    steps, unfixed = [], []
     for problem in problems:
         action = actions.get(problem.kind)
-        is_unknown = problem.queue in partial or (action == "delete" and problem.queue in opaque)
+        is_unknown = problem.queue in partial or (
+            action == "delete" and problem.queue in unexportable_queues
+        )
         is_declined = problem.kind is Kind.SCHEDULER_STOPPED and choices.dead_schedulers
         if action and not is_unknown:
             steps.append(Step(problem, action))
         elif action or is_declined or problem.severity is not Severity.NOTE:
-            left.append(problem)
+            unfixed.append(problem)
     order = [*actions]
-    return Plan(tuple(sorted(steps, key=lambda step: order.index(step.problem.kind))), tuple(left))
+    return Plan(
+        tuple(sorted(steps, key=lambda step: order.index(step.problem.kind))), tuple(unfixed)
+    )

@@ -92,7 +92,7 @@ def repair(
     now_ms, ledger = clock.now_ms(), _Ledger(export)
     for step in plan.steps:
         queue = step.problem.queue
-        link = checked.masters.link_of(queue)
+        link = checked.masters.get_connection(queue)
         budget.of(link).purpose = "change"
         outcomes.append(outcome := Outcome(step))
         if step.action == "delete":
@@ -127,19 +127,21 @@ class _Ledger:
 
     def __init__(self, export: Export) -> None:
         self._export = export
-        self._made: dict[tuple[Queue, str], set[bytes]] = defaultdict(set)
-        self._unmade: dict[tuple[Queue, str], set[bytes]] = defaultdict(set)
+        self._applied: dict[tuple[Queue, str], set[bytes]] = defaultdict(set)
+        self._skipped: dict[tuple[Queue, str], set[bytes]] = defaultdict(set)
 
     def add(self, queue: Queue, action: str, made: set[bytes], unmade: set[bytes]) -> None:
         if action in REPEATED:
-            self._made[queue, action] |= made
-            self._unmade[queue, action] |= unmade
+            self._applied[queue, action] |= made
+            self._skipped[queue, action] |= unmade
         else:
-            self._export.keep(queue, f"{FIX} {action}", unmade)
+            self._export.mark_unchanged(queue, f"{FIX} {action}", unmade)
 
     def close(self) -> None:
-        for (queue, action), unmade in self._unmade.items():
-            self._export.keep(queue, f"{FIX} {action}", unmade - self._made[queue, action])
+        for (queue, action), skipped_ids in self._skipped.items():
+            self._export.mark_unchanged(
+                queue, f"{FIX} {action}", skipped_ids - self._applied[queue, action]
+            )
 
 
 class _Fixer(Struct, frozen=True):
@@ -166,13 +168,13 @@ class _Fixer(Struct, frozen=True):
             return
         if problem.kind in (Kind.JOB_MISSING, Kind.JOB_CONFLICT):
             for part in LISTS.values():
-                yield from self._unlist_from(part)
+                yield from self._remove_from_list(part)
         size = cases_per_script(self.link, self.queue) if action == "single" else SAVED_AT_ONCE
         lists = ListWatch(self.link, [self.queue.key(part) for part in LISTS.values()], self)
         while batch := [*islice(findings, size)]:
             if problem.kind in UNLISTED:
-                listed = lists.seen()
-                batch = [finding for finding in batch if finding.name not in listed]
+                listed_ids = lists.poll_seen_ids()
+                batch = [finding for finding in batch if finding.name not in listed_ids]
             if action == "fail" or (action == "drop" and problem.kind is Kind.JOB_LOST):
                 commands = [
                     ("HGET", self.queue.key(finding.name), "parentKey") for finding in batch
@@ -181,14 +183,14 @@ class _Fixer(Struct, frozen=True):
             if batch and action == "drop":
                 yield self._drop(batch)
             else:
-                yield len(self._save_and_apply(self._cases(batch)))
+                yield len(self._save_and_apply(self._build_cases(batch)))
 
-    def _cases(self, findings: Sequence[Finding]) -> Sequence[Case]:
+    def _build_cases(self, findings: Sequence[Finding]) -> Sequence[Case]:
         link, queue, action = self.link, self.queue, self.step.action
         cases: Iterable[Case]
         match action:
             case "unlist":
-                cases = self._in_sorted_sets(repair_cases.leftovers(link, queue, findings))
+                cases = self._split_by_sorted_set(repair_cases.leftovers(link, queue, findings))
             case "single":
                 cases = repair_cases.listed_twice(link, queue, findings)
             case "collect" | "release" | "fail":
@@ -205,7 +207,7 @@ class _Fixer(Struct, frozen=True):
                 cases = (Case(finding.name, finding.stamp) for finding in findings)
         return [*cases]
 
-    def _in_sorted_sets(self, cases: Sequence[Case]) -> Iterator[Case]:
+    def _split_by_sorted_set(self, cases: Sequence[Case]) -> Iterator[Case]:
         repair_cases.add_entries(self.link, self.queue, cases, SCORED)
         for case in cases:
             for entry in case.entries:
@@ -213,9 +215,9 @@ class _Fixer(Struct, frozen=True):
 
     def __contains__(self, job: object) -> bool:
         """Return whether an id is one of the step's cases."""
-        return isinstance(job, bytes) and bool(self.checked.finding(self.step.problem, job))
+        return isinstance(job, bytes) and bool(self.checked.get_finding(self.step.problem, job))
 
-    def _unlist_from(self, part: str) -> Iterator[int]:
+    def _remove_from_list(self, part: str) -> Iterator[int]:
         """Remove dangling ids from a list in one pass from its tail; yield each batch's count."""
         cursor = ListCursor(self.link, self.queue.key(part))
         while not cursor.is_at_end:
@@ -223,7 +225,7 @@ class _Fixer(Struct, frozen=True):
             findings = [
                 finding
                 for job in offsets
-                if (finding := self.checked.finding(self.step.problem, job))
+                if (finding := self.checked.get_finding(self.step.problem, job))
             ]
             cases = repair_cases.leftovers(self.link, self.queue, findings)
             for case in cases:
@@ -247,8 +249,10 @@ class _Fixer(Struct, frozen=True):
         if self.step.problem.kind not in (*LEAKS, Kind.UNPROVEN):
             with_ttl = [finding for finding in findings if finding.name in expiring]
             cases += repair_cases.whole_jobs(link, queue, with_ttl)
-        whole = [finding for finding in persistent if not finding.stamp.startswith(b"|")]
-        return len(self._save_and_apply(cases)) + (self._drop_jobs(whole) if whole else 0)
+        complete_jobs = [finding for finding in persistent if not finding.stamp.startswith(b"|")]
+        return len(self._save_and_apply(cases)) + (
+            self._drop_jobs(complete_jobs) if complete_jobs else 0
+        )
 
     def _drop_jobs(self, findings: Sequence[Finding]) -> int:
         """Export complete jobs as ordinary job lines, and delete them."""
@@ -260,20 +264,22 @@ class _Fixer(Struct, frozen=True):
                 cases.append(Case(job.id, stamps[job.id], details))
         self.export.sync()
         fixed = self._apply(cases)
-        self.export.keep(self.queue, ORPHANED, {case.name for case in cases} - fixed)
+        self.export.mark_unchanged(self.queue, ORPHANED, {case.name for case in cases} - fixed)
         return len(fixed)
 
     def _save_and_apply(self, cases: Sequence[Case]) -> set[bytes]:
         if not cases:
             return set()
         action = self.step.action
-        self.export.save_fixes(self.queue, [self._line(case) for case in cases], self.release)
+        self.export.save_fixes(
+            self.queue, [self._serialize_case(case) for case in cases], self.release
+        )
         self.export.sync()
         fixed = self._apply(cases)
         self.ledger.add(self.queue, action, fixed, {case.name for case in cases} - fixed)
         return fixed
 
-    def _line(self, case: Case) -> dict[str, object]:
+    def _serialize_case(self, case: Case) -> dict[str, object]:
         return {
             "action": self.step.action,
             "id": to_text(case.name),
@@ -291,8 +297,8 @@ class _Fixer(Struct, frozen=True):
             arguments = chain(
                 *((case.name, case.stamp, len(case.details), *case.details) for case in batch)
             )
-            task = (self.step.action, self.now_ms, *arguments)
-            applied = scripts.run_cases(self.link, "repair", self.queue, self.release, *task)
+            args = (self.step.action, self.now_ms, *arguments)
+            applied = scripts.run_cases(self.link, "repair", self.queue, self.release, *args)
             fixed.update(case.name for case, done in zip(batch, applied, strict=True) if done)
         return fixed
 

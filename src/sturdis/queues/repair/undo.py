@@ -35,17 +35,20 @@ def undo(
     undone = 0
     for (queue, action), group in groupby(fixes, key=lambda fix: (queue_of(fix), fix.action)):
         target = targets[queue]
-        with keyspace.selected(target.link, target.queue.db), target.link.patient(REPLY_SECONDS):
+        with (
+            keyspace.selected(target.link, target.queue.db),
+            target.link.override_timeout(REPLY_SECONDS),
+        ):
             is_large = action in ("drop", "release", "collect")  # logs or children
             size = 5 if is_large else cases_per_script(target.link, target.queue)
             while batch := [*islice(group, size)]:
-                task = (action, *chain(*map(_arguments, batch)))
+                args = (action, *chain(*map(_arguments, batch)))
                 flags = iter(
-                    scripts.run_cases(target.link, "undo", target.queue, target.release, *task)
+                    scripts.run_cases(target.link, "undo", target.queue, target.release, *args)
                 )
-                for fix, has_written, is_whole in zip(batch, flags, flags, strict=True):
-                    undone += has_written and is_whole
-                    if not is_whole and failed is not None:
+                for fix, has_written, is_complete in zip(batch, flags, flags, strict=True):
+                    undone += has_written and is_complete
+                    if not is_complete and failed is not None:
                         why = _WHY_NOT.get(
                             action, "the job has run or was removed since the repair"
                         )

@@ -41,15 +41,17 @@ class Exports(Site):
 
     def compare(self, after=""):
         ours, full = self.export(), self.full.export()
-        found, expected = content(self.store, ours), content(self.full.store, full)
-        for name in found.keys() | expected.keys():
-            assert found.get(name) == expected.get(name), after
-        assert [one.counts for one in ours.queues] == [one.counts for one in full.queues], after
+        actual, expected = content(self.store, ours), content(self.full.store, full)
+        for name in actual.keys() | expected.keys():
+            assert actual.get(name) == expected.get(name), after
+        assert [queue.counts for queue in ours.queues] == [queue.counts for queue in full.queues], (
+            after
+        )
 
 
 def content(store, record):
     """Return an export's lines keyed by identity, without nondeterministic fields."""
-    found = {}
+    lines = {}
     for line in map(json.loads, b"".join(storage.read(store, record)).splitlines()[1:-1]):
         del line["file"]
         line["dependencies"] = sorted(line.get("dependencies", ()))
@@ -59,12 +61,12 @@ def content(store, record):
             line.get("deduplication", [])[:1],
         )
         name = (line["db"], line["queue"], line.get("kind"), line.get("id"), line.get("key"))
-        assert found.setdefault(name, line) is line
-    return found
+        assert lines.setdefault(name, line) is line
+    return lines
 
 
 @pytest.fixture
-def site(tmp_path):
+def backup_env(tmp_path):
     with (
         start_server(tmp_path / "live", *MANAGED) as server,
         closing(Baseline(HOUR_MS)) as baseline,
@@ -120,122 +122,124 @@ STEPS = (
 @pytest.mark.slow
 @node
 @pytest.mark.parametrize(("package", "seed"), [("bullmq", 1), ("bullmq-5", 2), ("bullmq-4", 3)])
-def test_incremental_export_equals_full_export_after_every_step(site, package, seed):
-    draw = random.Random(seed)  # noqa: S311  no secret
-    with application(site, package) as app:
+def test_incremental_export_equals_full_export_after_every_step(backup_env, package, seed):
+    rng = random.Random(seed)  # noqa: S311  no secret
+    with application(backup_env, package) as app:
         app(HELPERS.replace("\n", " "))
         app("await fill('mails'); await fill('parts'); await addFlow('mails', 'parts');")
-        site.compare()
-        for step in draw.sample(STEPS, len(STEPS)):
-            name = draw.choice(("mails", "parts"))
+        backup_env.compare()
+        for step in rng.sample(STEPS, len(STEPS)):
+            name = rng.choice(("mails", "parts"))
             # BullMQ refuses some steps in some states, such as the removal of a locked job.
             app(f"const q = '{name}'; try {{ {step} }} catch (error) {{ refused(error); }}")
-            site.compare(f"{name}: {step}")
-            assert site.last.full_ms is not None
+            backup_env.compare(f"{name}: {step}")
+            assert backup_env.last.full_ms is not None
 
 
 @node
-def test_a_restore_brings_back_the_same_jobs_and_their_flow_completes(site):
-    with application(site) as app:
+def test_a_restore_brings_back_the_same_jobs_and_their_flow_completes(backup_env):
+    with application(backup_env) as app:
         app(HELPERS.replace("\n", " "))
         app("await addFlow('mails', 'parts'); await schedule('clock', 3600000);")
-        site.export()
+        backup_env.export()
         app("await done('parts'); await add('mails', { delay: 3600000 });")
-        site.export()
-        last, full = site.export(), site.full.export()
-        site.server.call("FLUSHALL")
-        done = json.loads(site.try_restore("--all-queues", "--no-pause", "--json").stdout)
-        assert (done["jobs"], done["schedulers"]) == (full.jobs, 1) == (last.jobs, 1)
+        backup_env.export()
+        last, full = backup_env.export(), backup_env.full.export()
+        backup_env.server.call("FLUSHALL")
+        result = json.loads(backup_env.try_restore("--all-queues", "--no-pause", "--json").stdout)
+        assert (result["jobs"], result["schedulers"]) == (full.jobs, 1) == (last.jobs, 1)
         app("for (let n = 0; n < 4; n++) await done('parts'); await done('mails');")
         assert app("return queue('mails').getCompletedCount()") == 1
-    site.compare()
+    backup_env.compare()
 
 
 @pytest.mark.slow
 @node
-def test_export_under_load_misses_no_job_and_keeps_flows_consistent(site):
-    with application(site) as app:
+def test_export_under_load_misses_no_job_and_keeps_flows_consistent(backup_env):
+    with application(backup_env) as app:
         app("await fill('idle'); work('mails', 2); work('parts', 2); produce('mails');")
         for number in range(1, 9):
             app("await add('mails', { delay: 3600000 });")
             app("for (let n = 0; n < 3; n++) await addFlow('mails', 'parts');")
-            lines = content(site.store, site.export()).values()
-            jobs = {f"bull:{one['queue']}:{one['id']}": one for one in lines if "state" in one}
-            assert site.last.queues[1].counts["delayed"] == number
+            lines = content(backup_env.store, backup_env.export()).values()
+            jobs = {f"bull:{line['queue']}:{line['id']}": line for line in lines if "state" in line}
+            assert backup_env.last.queues[1].counts["delayed"] == number
             for child in (key for job in jobs.values() for key in job["dependencies"]):
                 assert jobs[child]["state"] != "completed"
         app("await stopProducing(); await Promise.all(workers.map((one) => one.close()));")
-    site.compare()
+    backup_env.compare()
 
 
 @pytest.mark.slow
 @node
-def test_bull_has_no_events_and_is_always_read(site):
-    with application(site, "bull") as app:
+def test_bull_has_no_events_and_is_always_read(backup_env):
+    with application(backup_env, "bull") as app:
         app("await fill('mails');")
-        site.export()
+        backup_env.export()
         app("await (await queue('mails').getJob('order-7')).update({ number: 0 });")
-    site.compare()
+    backup_env.compare()
 
 
 @pytest.mark.slow
-def test_command_count_follows_changes_and_matches_the_estimate(site):
-    plant(site.server, "mails", 600)
-    plant(site.server, "other", 5)
-    full, first = site.commands(), site.last
+def test_command_count_follows_changes_and_matches_the_estimate(backup_env):
+    plant(backup_env.server, "mails", 600)
+    plant(backup_env.server, "other", 5)
+    full, first = backup_env.commands(), backup_env.last
     assert full > 2 * 600
     assert first.commands == pytest.approx(full, abs=10)
-    idle = site.commands()
+    idle = backup_env.commands()
     assert idle <= 30
     assert cost.of_a_day(first).idle == pytest.approx(24 * full + 1416 * idle, rel=0.2)
-    plant(site.server, "mails", 1)
-    one = site.commands()
-    assert cost.of_a_day(first).busy >= 24 * full + 1416 * one
-    plant(site.server, "mails", 50)
-    assert site.commands() <= one + 3 * 50
-    assert site.last.jobs == 656
+    plant(backup_env.server, "mails", 1)
+    single_job_commands = backup_env.commands()
+    assert cost.of_a_day(first).busy >= 24 * full + 1416 * single_job_commands
+    plant(backup_env.server, "mails", 50)
+    assert backup_env.commands() <= single_job_commands + 3 * 50
+    assert backup_env.last.jobs == 656
     assert cost.of_a_day(replace(first, full_every_ms=0)).idle == pytest.approx(
         1440 * full, rel=0.1
     )
 
 
-def test_a_change_without_an_event_waits_for_the_next_full_export(site):
-    def data():
-        return content(site.store, site.export())[0, "mails", None, "1", None]["fields"]["data"]
+def test_a_change_without_an_event_waits_for_the_next_full_export(backup_env):
+    def export_job_data():
+        return content(backup_env.store, backup_env.export())[0, "mails", None, "1", None][
+            "fields"
+        ]["data"]
 
-    plant(site.server, "mails", 2)
-    first = site.export()
-    site.server.call("HSET", "bull:mails:1", "data", '{"new":1}')
-    assert (data(), site.last.full_ms) == ("{}", first.time_ms)
-    site.baseline.full_every_ms = 1
-    assert (data(), site.last.full_ms) == ('{"new":1}', None)
+    plant(backup_env.server, "mails", 2)
+    first = backup_env.export()
+    backup_env.server.call("HSET", "bull:mails:1", "data", '{"new":1}')
+    assert (export_job_data(), backup_env.last.full_ms) == ("{}", first.time_ms)
+    backup_env.baseline.full_every_ms = 1
+    assert (export_job_data(), backup_env.last.full_ms) == ('{"new":1}', None)
 
 
 @pytest.mark.slow
-def test_jobs_that_are_written_or_moved_without_an_event_are_exported(site):
-    plant(site.server, "mails", 3)
-    site.export()
-    site.server.call("COPY", "bull:mails:1", "bull:mails:silent")
-    site.server.call("RPUSH", "bull:mails:wait", "silent")
-    site.compare("a new job")
-    site.server.call("DEL", "bull:mails:wait")
-    site.compare("a deleted list")
-    plant(site.server, "mails", 1)
-    site.compare("orphans beside a new job")
-    site.server.call("LPUSH", "bull:mails:wait", "2")
-    site.compare("an orphan that is listed again")
-    assert waiting(site.server) == ["4", "2"]
+def test_jobs_that_are_written_or_moved_without_an_event_are_exported(backup_env):
+    plant(backup_env.server, "mails", 3)
+    backup_env.export()
+    backup_env.server.call("COPY", "bull:mails:1", "bull:mails:silent")
+    backup_env.server.call("RPUSH", "bull:mails:wait", "silent")
+    backup_env.compare("a new job")
+    backup_env.server.call("DEL", "bull:mails:wait")
+    backup_env.compare("a deleted list")
+    plant(backup_env.server, "mails", 1)
+    backup_env.compare("orphans beside a new job")
+    backup_env.server.call("LPUSH", "bull:mails:wait", "2")
+    backup_env.compare("an orphan that is listed again")
+    assert waiting(backup_env.server) == ["4", "2"]
 
 
-def test_includes_child_added_to_an_idle_queue_during_export(site):
-    plant(site.server, "mails", 1)
-    plant(site.server, "parts", 1)
-    site.export()
-    plant(site.server, "mails", 1)
+def test_includes_child_added_to_an_idle_queue_during_export(backup_env):
+    plant(backup_env.server, "mails", 1)
+    plant(backup_env.server, "parts", 1)
+    backup_env.export()
+    plant(backup_env.server, "mails", 1)
 
     def add_child():
-        if site.server.call("SADD", "bull:mails:2:dependencies", "bull:parts:2"):
-            plant(site.server, "parts", 1)
+        if backup_env.server.call("SADD", "bull:mails:2:dependencies", "bull:parts:2"):
+            plant(backup_env.server, "parts", 1)
 
-    _mails, parts = site.export(add_child).queues
+    _mails, parts = backup_env.export(add_child).queues
     assert (parts.jobs, parts.progress.last_id) == (2, 2)

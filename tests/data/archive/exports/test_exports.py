@@ -48,7 +48,7 @@ STURDIS = Path(sys.executable).with_name("sturdis")
 
 
 @pytest.fixture
-def site(tmp_path):
+def backup_env(tmp_path):
     with start_server(tmp_path / "live", *MANAGED) as server:
         yield Site(server, tmp_path / "store")
 
@@ -58,15 +58,17 @@ def is_paused(server, base="bull:mails"):
 
 
 @contextmanager
-def exporting(site, **options):
+def exporting(backup_env, **options):
     """Run an exporter; yield it, and a function that returns its next notice of a kind."""
-    told, stop = SimpleQueue(), threading.Event()
-    exporter = Exporter(at_address(site.url), site.store, told.put, every=0.05, **options)
+    notice_queue, stop = SimpleQueue(), threading.Event()
+    exporter = Exporter(
+        at_address(backup_env.url), backup_env.store, notice_queue.put, every=0.05, **options
+    )
     thread = threading.Thread(target=exporter.run, args=(stop,))
     thread.start()
 
     def next_notice(kind):
-        while not isinstance(notice := told.get(timeout=120), kind):
+        while not isinstance(notice := notice_queue.get(timeout=120), kind):
             pass
         return notice
 
@@ -78,407 +80,440 @@ def exporting(site, **options):
 
 
 @pytest.mark.slow
-def test_exports_work_with_a_read_only_user(site):
-    plant(site.server, "mails", 3)
-    refused = sturdis("archive", "run", "--max-loss", "10", site.url, site.address)
-    assert refused.returncode != 0  # exports would not keep that promise
-    bounded = sturdis("archive", "run", "--exports", "--max-loss", "10", site.url, site.address)
+def test_exports_work_with_a_read_only_user(backup_env):
+    plant(backup_env.server, "mails", 3)
+    result = sturdis("archive", "run", "--max-loss", "10", backup_env.url, backup_env.address)
+    assert result.returncode != 0  # exports would not keep that promise
+    bounded = sturdis(
+        "archive", "run", "--exports", "--max-loss", "10", backup_env.url, backup_env.address
+    )
     assert error_code(bounded) == "usage"
-    occupied = sturdis("archive", "run", "--exports", site.url, str(Path(site.address).parent))
+    occupied = sturdis(
+        "archive", "run", "--exports", backup_env.url, str(Path(backup_env.address).parent)
+    )
     assert error_code(occupied) == "archive.foreign"
 
-    site.server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@read", "+@connection", "+info")
-    url = site.url.replace("//", "//r:pw@")
-    command = ["archive", "run", "--exports", "--metrics", "0", url, site.address]
+    backup_env.server.call(
+        "ACL", "SETUSER", "r", "on", ">pw", "~*", "+@read", "+@connection", "+info"
+    )
+    url = backup_env.url.replace("//", "//r:pw@")
+    command = ["archive", "run", "--exports", "--metrics", "0", url, backup_env.address]
     with subprocess.Popen([STURDIS, *command], stderr=subprocess.PIPE, text=True) as process:
         try:
-            said = []
+            stderr_lines = []
             for line in process.stderr:
-                said.append(line)
+                stderr_lines.append(line)
                 if "restore test passed" in line:
                     break
-            address = next(line.split()[-1] for line in said if "metrics at" in line)
+            address = next(line.split()[-1] for line in stderr_lines if "metrics at" in line)
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             with opener.open(address) as reply:
                 assert b"sturdis_archive_healthy 1\n" in reply.read()
         finally:
             process.send_signal(signal.SIGTERM)
     assert process.returncode == 0
-    assert "3 jobs in 1 queue" in "".join(said)
-    assert "At risk the jobs added in the last" in " ".join("".join(said).split())
-    assert [one["jobs"] for one in site.archive("list")] == [3]
-    assert site.archive("status")["proof"]["jobs"] == 3
+    assert "3 jobs in 1 queue" in "".join(stderr_lines)
+    assert "At risk the jobs added in the last" in " ".join("".join(stderr_lines).split())
+    assert [export["jobs"] for export in backup_env.archive("list")] == [3]
+    assert backup_env.archive("status")["proof"]["jobs"] == 3
 
 
 @pytest.mark.slow
-def test_a_signal_ends_the_wait_for_a_silent_bucket(site):
+def test_a_signal_ends_the_wait_for_a_silent_bucket(backup_env):
     with socket.create_server((LOOPBACK, 0)) as silent:
         endpoint = buckets.S3Server(silent.getsockname()[1], Path()).environ()
-        command = [STURDIS, "archive", "run", "--exports", site.url, "s3://jobs/backup"]
+        command = [STURDIS, "archive", "run", "--exports", backup_env.url, "s3://jobs/backup"]
         with subprocess.Popen(command, env=os.environ | endpoint) as process, silent.accept()[0]:
             process.terminate()
             assert process.wait(timeout=40) == 0  # the request alone would take longer
 
 
 @pytest.mark.slow
-def test_the_advice_resumes_a_queue_of_another_database(site):
-    plant(site.server, "mails", 2)
-    site.server.call("SWAPDB", 0, 3)
-    site.export()
-    site.server.call("FLUSHALL")
-    type_line(site.try_restore("--queue", "mails").stdout.partition("workers continue, run:\n")[2])
-    site.server.call("SWAPDB", 0, 3)
-    assert (waiting(site.server), is_paused(site.server)) == (["1", "2"], False)
+def test_the_advice_resumes_a_queue_of_another_database(backup_env):
+    plant(backup_env.server, "mails", 2)
+    backup_env.server.call("SWAPDB", 0, 3)
+    backup_env.export()
+    backup_env.server.call("FLUSHALL")
+    type_line(
+        backup_env.try_restore("--queue", "mails").stdout.partition("workers continue, run:\n")[2]
+    )
+    backup_env.server.call("SWAPDB", 0, 3)
+    assert (waiting(backup_env.server), is_paused(backup_env.server)) == (["1", "2"], False)
 
 
 @pytest.mark.slow
-def test_rejects_unsupported_operations(site, tmp_path):
-    plant(site.server, "mails", 3)
-    site.export()
+def test_rejects_unsupported_operations(backup_env, tmp_path):
+    plant(backup_env.server, "mails", 3)
+    backup_env.export()
     for command in (("archive", "log"), ("archive", "snapshot"), ("restore", "--dry-run")):
-        answer = sturdis(*command, site.address)
-        assert error_code(answer) == "archive.foreign"
-        assert "--queue" in answer.stderr
+        result = sturdis(*command, backup_env.address)
+        assert error_code(result) == "archive.foreign"
+        assert "--queue" in result.stderr
     for point in ("before:drain", "before:obliterate", "3f9a1b2c:12", "2001-01-01 00:00"):
-        assert error_code(site.try_restore("--queue", "mails", "--to", point)) == "archive.moment"
-    assert "it contains mails" in site.try_restore("--queue", "mail").stderr
+        assert (
+            error_code(backup_env.try_restore("--queue", "mails", "--to", point))
+            == "archive.moment"
+        )
+    assert "it contains mails" in backup_env.try_restore("--queue", "mail").stderr
 
     with start_server(tmp_path / "other") as server:
-        other = Site(server, site.address)
+        other = Site(server, backup_env.address)
         with pytest.raises(SturdisError, match="another server"):
             other.export()
         assert "not from this server" in other.archive("status", status=1)["problems"][0]
     with pytest.raises(SturdisError, match="already contains other data"):
-        Site(site.server, tmp_path).export()
-    site.store.upload(records.object_name(site.times()[0], records.RECORD), [b'{"format": 2}'])
-    assert error_code(sturdis("archive", "status", site.address)) == "format.newer"
+        Site(backup_env.server, tmp_path).export()
+    backup_env.store.upload(
+        records.object_name(backup_env.times()[0], records.RECORD), [b'{"format": 2}']
+    )
+    assert error_code(sturdis("archive", "status", backup_env.address)) == "format.newer"
 
 
 @node
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq"])
-def test_events_identify_finished_jobs_after_a_drain(site, package):
-    with application(site, package) as app:
+def test_events_identify_finished_jobs_after_a_drain(backup_env, package):
+    with application(backup_env, package) as app:
         app(add(10))
-        site.export()
+        backup_env.export()
         app(finish(3) + "await queue('mails').remove('6');")
         app("await new library.Worker('mails', null, { connection }).getNextJob('token');")
         app("await queue('mails').drain();" + add(1))
-        site.server.call("DEL", "bull:mails:4", "bull:mails:active")
+        backup_env.server.call("DEL", "bull:mails:4", "bull:mails:active")
 
-        done = site.restore()
-    assert waiting(site.server) == ["5", "7", "8", "9", "10", "11"]
-    assert site.server.call("ZRANGE", "bull:mails:failed", 0, -1) == (b"4",)
-    assert done["since_export"][0]["jobs"] == {"ran": 3, "interrupted": 1, "removed": 1, "lost": 5}
-    assert not is_paused(site.server)
-    assert site.restore("--include-removed")["jobs"] == 1
+        summary = backup_env.restore()
+    assert waiting(backup_env.server) == ["5", "7", "8", "9", "10", "11"]
+    assert backup_env.server.call("ZRANGE", "bull:mails:failed", 0, -1) == (b"4",)
+    assert summary["since_export"][0]["jobs"] == {
+        "ran": 3,
+        "interrupted": 1,
+        "removed": 1,
+        "lost": 5,
+    }
+    assert not is_paused(backup_env.server)
+    assert backup_env.restore("--include-removed")["jobs"] == 1
 
 
 @pytest.mark.slow
 @node
-def test_detects_drain_although_the_queue_is_refilled(site):
-    with application(site) as app:
+def test_detects_drain_although_the_queue_is_refilled(backup_env):
+    with application(backup_env) as app:
         app(add(8))
-        site.export()
+        backup_env.export()
         app(finish(3))
-        first = site.export()
-        assert error_code(site.try_restore("--queue", "mails")) == "archive.moment"
+        first = backup_env.export()
+        assert error_code(backup_env.try_restore("--queue", "mails")) == "archive.moment"
         app(finish(1) + "await queue('mails').drain();" + add(9))
-        site.export()
-        second = site.export()
-        assert site.restore("--dry-run")["export_ms"] == first.time_ms
-        assert site.restore("--to", "before:drain", "--dry-run")["jobs"] == 4
+        backup_env.export()
+        second = backup_env.export()
+        assert backup_env.restore("--dry-run")["export_ms"] == first.time_ms
+        assert backup_env.restore("--to", "before:drain", "--dry-run")["jobs"] == 4
 
         app("await queue('mails').drain();" + add(20))
-        site.export()
-    refused = site.try_restore("--queue", "mails", "--to", "before:drain")
-    assert error_code(refused) == "archive.moment"
-    said = " ".join(refused.stderr.split())
-    assert f"{shown_time(second.time_ms)} (drain: 9 jobs)" in said
-    assert f"{shown_time(first.time_ms)} (drain: 4 jobs)" in said
-    assert site.restore("--to", shown_time(second.time_ms))["jobs"] == 9
-    assert not is_paused(site.server)
+        backup_env.export()
+    result = backup_env.try_restore("--queue", "mails", "--to", "before:drain")
+    assert error_code(result) == "archive.moment"
+    stderr = " ".join(result.stderr.split())
+    assert f"{shown_time(second.time_ms)} (drain: 9 jobs)" in stderr
+    assert f"{shown_time(first.time_ms)} (drain: 4 jobs)" in stderr
+    assert backup_env.restore("--to", shown_time(second.time_ms))["jobs"] == 9
+    assert not is_paused(backup_env.server)
 
 
 @pytest.mark.slow
 @node
 @pytest.mark.parametrize("which", [("--queue", "mails"), ("--all-queues", "--only")], ids=" ".join)
-def test_bull_jobs_missing_after_a_gap_are_listed_and_restorable(site, which):
-    with application(site, "bull") as app:
+def test_bull_jobs_missing_after_a_gap_are_listed_and_restorable(backup_env, which):
+    with application(backup_env, "bull") as app:
         app(add(4))
-        before = site.export()
+        before = backup_env.export()
         app("await queue('mails').empty();" + add(1))
-        last = site.export()
-    site.server.call("FLUSHALL")
-    site.export()
+        last = backup_env.export()
+    backup_env.server.call("FLUSHALL")
+    backup_env.export()
 
     def restore(*options):
-        answer = site.try_restore(*which, "--to", shown_time(before.time_ms), *options)
-        assert answer.returncode == 0, answer.stderr
-        return answer.stdout
+        result = backup_env.try_restore(*which, "--to", shown_time(before.time_ms), *options)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     assert "To restore them too, add --include-removed" in restore("--dry-run")
     assert json.loads(restore("--dry-run", "--json", "--include-removed"))["jobs"] == 5
-    done = json.loads(restore("--json"))
-    assert sorted(job["id"] for job in done["vanished"]) == ["1", "2", "3", "4"]
-    assert (done["exports_ms"], waiting(site.server)) == ([last.time_ms], ["5"])
+    summary = json.loads(restore("--json"))
+    assert sorted(job["id"] for job in summary["vanished"]) == ["1", "2", "3", "4"]
+    assert (summary["exports_ms"], waiting(backup_env.server)) == ([last.time_ms], ["5"])
     for _again in range(2):
         restore("--include-removed")
-        assert sorted(waiting(site.server)) == ["1", "2", "3", "4", "5"]
-    assert is_paused(site.server) or site.server.call("EXISTS", "bull:mails:meta-paused")
+        assert sorted(waiting(backup_env.server)) == ["1", "2", "3", "4", "5"]
+    assert is_paused(backup_env.server) or backup_env.server.call(
+        "EXISTS", "bull:mails:meta-paused"
+    )
 
 
-def test_comparison_export_restores_no_settings_and_may_be_damaged(site):
-    plant(site.server, "mails", 2)
-    site.server.call("HSET", "bull:mails:meta", "concurrency", 1)
-    before = site.export()
-    site.server.call("HSET", "bull:mails:meta", "concurrency", 9)
-    site.export()
+def test_comparison_export_restores_no_settings_and_may_be_damaged(backup_env):
+    plant(backup_env.server, "mails", 2)
+    backup_env.server.call("HSET", "bull:mails:meta", "concurrency", 1)
+    before = backup_env.export()
+    backup_env.server.call("HSET", "bull:mails:meta", "concurrency", 9)
+    backup_env.export()
     for is_damaged in (False, True):
         if is_damaged:
-            site.store.upload(records.object_name(before.time_ms, records.DATA), [b"damaged"])
-        site.server.call("FLUSHALL")
-        assert site.restore("--to", shown_time(before.time_ms))["jobs"] == 2
-        assert site.server.call("HGET", "bull:mails:meta", "concurrency") == b"9"
+            backup_env.store.upload(records.object_name(before.time_ms, records.DATA), [b"damaged"])
+        backup_env.server.call("FLUSHALL")
+        assert backup_env.restore("--to", shown_time(before.time_ms))["jobs"] == 2
+        assert backup_env.server.call("HGET", "bull:mails:meta", "concurrency") == b"9"
 
 
 @pytest.mark.slow
 @node
-def test_jobs_lost_twice_are_restored_twice(site):
-    with application(site) as app:
+def test_jobs_lost_twice_are_restored_twice(backup_env):
+    with application(backup_env) as app:
         app(add(5))
-        site.export()
+        backup_env.export()
         app("await queue('mails').obliterate();")
-        site.restore("--no-pause")
+        backup_env.restore("--no-pause")
         app(finish(2) + "await queue('mails').drain();")
-        assert site.restore("--no-pause")["since_export"][0]["jobs"] == {"ran": 2, "unknown": 3}
-        assert waiting(site.server) == ["3", "4", "5"]
+        assert backup_env.restore("--no-pause")["since_export"][0]["jobs"] == {
+            "ran": 2,
+            "unknown": 3,
+        }
+        assert waiting(backup_env.server) == ["3", "4", "5"]
 
         app("await queue('mails').drain();")
-    site.server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
+    backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
     assert (
         "To restore them anyway, add --again"
-        in site.try_restore("--queue", "mails", "--dry-run").stdout
+        in backup_env.try_restore("--queue", "mails", "--dry-run").stdout
     )
-    assert site.restore()["jobs"] == 0
-    assert site.restore("--again")["jobs"] == 5
-    assert is_paused(site.server)
+    assert backup_env.restore()["jobs"] == 0
+    assert backup_env.restore("--again")["jobs"] == 5
+    assert is_paused(backup_env.server)
 
 
 @pytest.mark.slow
 @node
 @pytest.mark.parametrize("package", ["bull", "bullmq-4", "bullmq"])
-def test_after_an_obliterate_the_queue_returns_paused(site, package):
-    with application(site, package) as app:
+def test_after_an_obliterate_the_queue_returns_paused(backup_env, package):
+    with application(backup_env, package) as app:
         app("await fill('mails'); await add('other');")
         counts = app("return queue('mails').getJobCounts()")
-        before, order = site.export(), waiting(site.server)
+        before, order = backup_env.export(), waiting(backup_env.server)
         app("await queue('mails').obliterate({ force: true });")
-        site.export()  # the newest export lacks the queue
-        assert site.archive("prove", status=1)["jobs"] == 1
+        backup_env.export()  # the newest export lacks the queue
+        assert backup_env.archive("prove", status=1)["jobs"] == 1
 
-        keys = site.server.call("DBSIZE")
-        planned = site.try_restore("--queue", "mails", "--dry-run")
+        keys = backup_env.server.call("DBSIZE")
+        planned = backup_env.try_restore("--queue", "mails", "--dry-run")
         assert "may have run already" in planned.stdout
-        assert site.server.call("DBSIZE") == keys
-        done = site.restore("--to", "before:obliterate")
-        assert done["export_ms"] == before.time_ms
+        assert backup_env.server.call("DBSIZE") == keys
+        summary = backup_env.restore("--to", "before:obliterate")
+        assert summary["export_ms"] == before.time_ms
         assert app("return queue('mails').isPaused()")
         assert not app("return queue('other').isPaused()")
         app("await queue('mails').resume();")
         assert app("return queue('mails').getJobCounts()") == counts
-        assert [job for job in waiting(site.server) if not job.startswith("0:")] == [
+        assert [job for job in waiting(backup_env.server) if not job.startswith("0:")] == [
             job for job in order if not job.startswith("0:")
         ]
-        assert done["schedulers"] == 1
+        assert summary["schedulers"] == 1
 
-        assert site.restore()["jobs"] == 0
+        assert backup_env.restore()["jobs"] == 0
         assert not app("return queue('mails').isPaused()")
-    site.export()
-    assert site.archive("prove")["jobs"] == before.jobs
+    backup_env.export()
+    assert backup_env.archive("prove")["jobs"] == before.jobs
 
 
 @pytest.mark.slow
 @node
-def test_events_of_a_recreated_queue_do_not_apply_to_exported_jobs(site):
-    with application(site) as app:
+def test_events_of_a_recreated_queue_do_not_apply_to_exported_jobs(backup_env):
+    with application(backup_env) as app:
         app(add(3) + add(1, "{ jobId: 'order-7' }"))
-        site.export()
+        backup_env.export()
         app("await queue('mails').obliterate();")
         app(add(5) + add(1, "{ jobId: 'order-7', removeOnComplete: true }") + finish(6))
 
-        done = site.restore("--no-pause")
-    assert waiting(site.server) == ["1", "2", "3"]
-    assert done["since_export"][0]["jobs"] == {"unknown": 3, "reused": 1}
-    assert not is_paused(site.server)
+        summary = backup_env.restore("--no-pause")
+    assert waiting(backup_env.server) == ["1", "2", "3"]
+    assert summary["since_export"][0]["jobs"] == {"unknown": 3, "reused": 1}
+    assert not is_paused(backup_env.server)
 
 
 @pytest.mark.slow
 @node
-def test_readded_deduplicated_job_is_not_duplicated(site):
+def test_readded_deduplicated_job_is_not_duplicated(backup_env):
     once = add(1, "{ deduplication: { id: 'once' } }")
-    with application(site) as app:
+    with application(backup_env) as app:
         app(once + add(1))
-        site.export()
+        backup_env.export()
         app("await queue('mails').drain();" + once)
-    assert site.restore()["since_export"][0]["jobs"] == {"reused": 1, "lost": 1}
-    assert waiting(site.server) == ["2", "3"]
+    assert backup_env.restore()["since_export"][0]["jobs"] == {"reused": 1, "lost": 1}
+    assert waiting(backup_env.server) == ["2", "3"]
 
 
 @pytest.mark.slow
 @node
-def test_a_trimmed_stream_leaves_the_earlier_jobs_unknown(site):
-    with application(site) as app:
+def test_a_trimmed_stream_leaves_the_earlier_jobs_unknown(backup_env):
+    with application(backup_env) as app:
         app(add(6))
-        site.export()
+        backup_env.export()
         app(finish(2) + "await queue('mails').trimEvents(0);")
-        site.server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
+        backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
         app(finish(1) + "await queue('mails').drain();")
-        assert site.restore()["since_export"][0]["jobs"] == {"unknown": 5, "ran": 1}
-    assert is_paused(site.server)
+        assert backup_env.restore()["since_export"][0]["jobs"] == {"unknown": 5, "ran": 1}
+    assert is_paused(backup_env.server)
 
 
 @pytest.mark.slow
 @node
-def test_a_parent_gets_the_result_of_a_child_that_ran_since(site):
+def test_a_parent_gets_the_result_of_a_child_that_ran_since(backup_env):
     child = "{ name: 'child', queueName: 'mails', opts: { removeOnComplete: true } }"
-    with application(site) as app:
+    with application(backup_env) as app:
         app("await queue('mails').getJobCounts();")
         flow = f"{{ name: 'parent', queueName: 'mails', children: [{child}, {child}] }}"
         parent = app(f"return (await flows.add({flow})).job.id")
-        site.export()
+        backup_env.export()
         app(finish(1) + "await queue('mails').drain();")
 
-        done = site.restore()
-        assert (done["jobs"], done["stuck_parents"]) == (2, 0)
+        summary = backup_env.restore()
+        assert (summary["jobs"], summary["stuck_parents"]) == (2, 0)
         app(finish(1))
-        assert waiting(site.server) == [parent]
+        assert waiting(backup_env.server) == [parent]
         values = app(f"return (await queue('mails').getJob('{parent}')).getChildrenValues()")
     assert [*values.values()] == ["done", "done"]
 
 
 @pytest.mark.slow
-def test_last_export_before_an_empty_restart_outlives_retention(site):
-    plant(site.server, "mails", 20)
-    site.export()
-    good = site.export()
-    site.server.call("FLUSHALL")
-    assert "has lost 20 jobs of mails" in site.archive("status", status=1)["problems"][0]
+def test_last_export_before_an_empty_restart_outlives_retention(backup_env):
+    plant(backup_env.server, "mails", 20)
+    backup_env.export()
+    good = backup_env.export()
+    backup_env.server.call("FLUSHALL")
+    assert "has lost 20 jobs of mails" in backup_env.archive("status", status=1)["problems"][0]
 
-    with exporting(site, maintenance=Policy(keep=0.001, every=0.001)) as (exporter, next_notice):
+    with exporting(backup_env, maintenance=Policy(keep=0.001, every=0.001)) as (
+        exporter,
+        next_notice,
+    ):
         assert "20 jobs" in next_notice(Lost).what
         for _round in range(3):
             next_notice(notices.Removed)
         assert exporter.samples()[0].value == 0
-    site.archive("prune", "--keep", "1ms", "--yes")
-    assert site.times()[:-1] == (good.time_ms,)
-    site.archive("status", status=1)
-    assert site.restore("--dry-run")["jobs"] == 20
+    backup_env.archive("prune", "--keep", "1ms", "--yes")
+    assert backup_env.times()[:-1] == (good.time_ms,)
+    backup_env.archive("status", status=1)
+    assert backup_env.restore("--dry-run")["jobs"] == 20
 
-    assert site.archive("accept")["accepted"][0]["jobs"] == 20
-    site.export()
-    site.archive("status")
-    site.archive("prune", "--keep", "1ms", "--yes")
-    assert len(site.times()) == 1
+    assert backup_env.archive("accept")["accepted"][0]["jobs"] == 20
+    backup_env.export()
+    backup_env.archive("status")
+    backup_env.archive("prune", "--keep", "1ms", "--yes")
+    assert len(backup_env.times()) == 1
 
 
-def test_nothing_is_pruned_without_a_retention_and_an_outage_is_survived(site):
-    plant(site.server, "mails", 1)
-    with exporting(site, maintenance=Policy(every=0.001)) as (exporter, next_notice):
+def test_nothing_is_pruned_without_a_retention_and_an_outage_is_survived(backup_env):
+    plant(backup_env.server, "mails", 1)
+    with exporting(backup_env, maintenance=Policy(every=0.001)) as (exporter, next_notice):
         first = next_notice(Exported).record.time_ms
         next_notice(notices.Proven)
-        site.server.call("ACL", "SETUSER", "default", "-scan")
+        backup_env.server.call("ACL", "SETUSER", "default", "-scan")
         next_notice(notices.Interrupted)
         assert exporter.samples()[0].value == 0
-        site.server.call("ACL", "SETUSER", "default", "+scan")
+        backup_env.server.call("ACL", "SETUSER", "default", "+scan")
         next_notice(notices.Recovered)
         next_notice(notices.Proven)
-    assert site.times()[0] == first
+    assert backup_env.times()[0] == first
 
 
 @pytest.mark.slow
-def test_damage_fails_the_checks_and_stops_pruning(site):
-    plant(site.server, "mails", 3)
-    site.export()
-    name = records.object_name(site.export().time_ms, records.DATA)
-    site.store.upload(name, [b"".join(site.store.read(name))[:-9]])
+def test_damage_fails_the_checks_and_stops_pruning(backup_env):
+    plant(backup_env.server, "mails", 3)
+    backup_env.export()
+    name = records.object_name(backup_env.export().time_ms, records.DATA)
+    backup_env.store.upload(name, [b"".join(backup_env.store.read(name))[:-9]])
 
-    assert [bool(one["problems"]) for one in site.archive("verify", status=1)] == [False, True]
-    assert "damaged" in site.archive("prove", status=1)["differences"][0]
-    site.archive("status", status=1)
-    site.server.call("FLUSHALL")
-    assert site.restore()["jobs"] == 3  # from the export before
+    assert [bool(export["problems"]) for export in backup_env.archive("verify", status=1)] == [
+        False,
+        True,
+    ]
+    assert "damaged" in backup_env.archive("prove", status=1)["differences"][0]
+    backup_env.archive("status", status=1)
+    backup_env.server.call("FLUSHALL")
+    assert backup_env.restore()["jobs"] == 3  # from the export before
     with pytest.raises(SturdisError, match="damaged"):
-        inventory.prune(site.store, clock.now_ms() + 1)
-    assert len(site.times()) == 2
+        inventory.prune(backup_env.store, clock.now_ms() + 1)
+    assert len(backup_env.times()) == 2
 
 
-def test_an_export_is_taken_again_if_a_queue_is_deleted_meanwhile(site):
-    plant(site.server, "mails", 3)
+def test_an_export_is_taken_again_if_a_queue_is_deleted_meanwhile(backup_env):
+    plant(backup_env.server, "mails", 3)
     steps = []
 
     def recreate_once():
         if not steps:
-            site.server.call("FLUSHALL")
-            plant(site.server, "mails", 1)
-            plant(site.server, "other", 1)
+            backup_env.server.call("FLUSHALL")
+            plant(backup_env.server, "mails", 1)
+            plant(backup_env.server, "other", 1)
         steps.append(1)
 
-    assert taking.take(at_address(site.url), site.store, HOUR_MS, recreate_once).jobs == 2
+    assert (
+        taking.take(at_address(backup_env.url), backup_env.store, HOUR_MS, recreate_once).jobs == 2
+    )
 
 
-def test_short_lived_queues_do_not_prevent_an_export(site):
-    plant(site.server, "mails", 3)
+def test_short_lived_queues_do_not_prevent_an_export(backup_env):
+    plant(backup_env.server, "mails", 3)
     numbers = itertools.count()
 
     def replace_temporary_queue():
-        for key in site.server.call("KEYS", "bull:temporary-*"):
-            site.server.call("DEL", key)
-        plant(site.server, f"temporary-{next(numbers)}", 1)
+        for key in backup_env.server.call("KEYS", "bull:temporary-*"):
+            backup_env.server.call("DEL", key)
+        plant(backup_env.server, f"temporary-{next(numbers)}", 1)
 
     replace_temporary_queue()
-    record = taking.take(at_address(site.url), site.store, HOUR_MS, replace_temporary_queue)
-    assert [(one.queue, one.jobs) for one in record.queues] == [("mails", 3)]
+    record = taking.take(
+        at_address(backup_env.url), backup_env.store, HOUR_MS, replace_temporary_queue
+    )
+    assert [(queue.queue, queue.jobs) for queue in record.queues] == [("mails", 3)]
 
 
 @pytest.mark.slow
 def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
     names = [f"{{{letter}}}" for letter in "abcd"]
     with clustered(tmp_path, binaries.find_embedded()) as servers:
-        site, homes = Site(servers[0], tmp_path / "store"), {}
+        backup_env, homes = Site(servers[0], tmp_path / "store"), {}
         for name in names:
             homes[name] = owner(servers, name)
             plant(homes[name], name, 10)
-        record = site.export()
+        record = backup_env.export()
         assert (record.masters, record.jobs) == (2, 40)
-        assert Site(servers[1], site.address).archive("prove")["jobs"] == 40
+        assert Site(servers[1], backup_env.address).archive("prove")["jobs"] == 40
 
         far = next(name for name in names if homes[name] is servers[1])
         slot, me = slots.slot_of(far), text(servers[0].call("CLUSTER", "MYID"))
         servers[1].call("CLUSTER", "SETSLOT", slot, "MIGRATING", me)
         with pytest.raises(SturdisError):
-            site.export()
+            backup_env.export()
         servers[1].call("CLUSTER", "SETSLOT", slot, "STABLE")
 
         servers[1].call("FLUSHALL")
-        assert "has lost" in site.archive("status", status=1)["problems"][0]
-        assert site.restore(queue=far)["jobs"] == 10
+        assert "has lost" in backup_env.archive("status", status=1)["problems"][0]
+        assert backup_env.restore(queue=far)["jobs"] == 10
         assert len(waiting(servers[1], f"bull:{far}")) == 10
 
         servers[1].call("ACL", "SETUSER", "default", "-scan")
         with pytest.raises(SturdisError, match="only some of the queues"):
-            site.export()
-    assert site.times() == (record.time_ms,)
+            backup_env.export()
+    assert backup_env.times() == (record.time_ms,)
 
 
 @pytest.mark.slow
 @pytest.mark.tier("s3")
-def test_a_bucket_holds_exports(site, tmp_path):
-    plant(site.server, "mails", 3)
+def test_a_bucket_holds_exports(backup_env, tmp_path):
+    plant(backup_env.server, "mails", 3)
     with buckets.s3_server(tmp_path / "s3"):  # sets the credentials and a loopback endpoint
-        bucket = Site(site.server, f"s3://{buckets.BUCKET}/backup")
+        bucket = Site(backup_env.server, f"s3://{buckets.BUCKET}/backup")
         bucket.export()
         last = bucket.export()
         wait_until(lambda: clock.now_ms() > last.time_ms + 1, "the clock has advanced")
         assert bucket.archive("prune", "--keep", "1ms", "--yes")["removed"] == 2
-        site.server.call("FLUSHALL")
+        backup_env.server.call("FLUSHALL")
         assert bucket.restore()["jobs"] == 3

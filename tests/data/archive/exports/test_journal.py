@@ -26,7 +26,9 @@ from tests.support.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
-MANAGED = [word for one in ("PSYNC", "SYNC", "CONFIG") for word in ("--rename-command", one, "")]
+MANAGED = [
+    word for command in ("PSYNC", "SYNC", "CONFIG") for word in ("--rename-command", command, "")
+]
 
 LATER = "{ delay: 86400000 }"
 
@@ -38,7 +40,7 @@ def server(tmp_path):
 
 
 @pytest.fixture
-def site(server, tmp_path):
+def backup_env(server, tmp_path):
     return Journaled(server.port, tmp_path / "store")
 
 
@@ -83,189 +85,192 @@ ACCIDENTS = {
     ],
     indirect=["app"],
 )
-def test_restores_new_jobs_but_not_finished_ones(server, site, app, accident):
+def test_restores_new_jobs_but_not_finished_ones(server, backup_env, app, accident):
     app(add(4) + add(1, queue="other"))
-    with site.running():
+    with backup_env.running():
         app(add(8) + add(3, LATER) + finish(5) + add(1, "{ priority: 2 }"))
-        site.await_change("16")
+        backup_env.await_change("16")
         expected = numbers(app)
         if accident == "flush":
             server.call("FLUSHALL")
         else:
             app(ACCIDENTS[accident])
-        assert "11 jobs" in site.next(Lost).what or accident == "flush"
-        assert site.losses() == [(accident, 11 + (accident == "flush"))]
+        assert "11 jobs" in backup_env.next(Lost).what or accident == "flush"
+        assert backup_env.losses() == [(accident, 11 + (accident == "flush"))]
 
-        done = site.restore("--all-queues")
+        summary = backup_env.restore("--all-queues")
         assert numbers(app) == expected
-        assert not any(queue["paused"] for queue in done["since_export"])
-        assert site.losses() == []
-        assert site.restore("--all-queues")["jobs"] == 0
+        assert not any(queue["paused"] for queue in summary["since_export"])
+        assert backup_env.losses() == []
+        assert backup_env.restore("--all-queues")["jobs"] == 0
 
 
 @pytest.mark.slow
 def test_a_rollback_loses_only_the_jobs_after_the_snapshot(tmp_path):
     with start_server(tmp_path / "live", "--appendonly", "no") as first:
-        site, port = Journaled(first.port, tmp_path / "store"), first.port
+        backup_env, port = Journaled(first.port, tmp_path / "store"), first.port
         with node_application(port) as app:
             app(add(3))
-            with site.running():
+            with backup_env.running():
                 first.call("SAVE")
                 app(add(4))
-                site.await_change("7")
+                backup_env.await_change("7")
                 first.kill()
                 with start_server(tmp_path / "live", "--appendonly", "no", port=port):
                     app(add(5))
-                    assert site.losses() == [("rollback", 4)], site.status()
-                    assert "went back to an earlier state" in site.status().notes[-1]
-                    site.restore("--all-queues", "--no-pause")
+                    assert backup_env.losses() == [("rollback", 4)], backup_env.status()
+                    assert "went back to an earlier state" in backup_env.status().notes[-1]
+                    backup_env.restore("--all-queues", "--no-pause")
                     assert numbers(app) == [*range(1, 13)]
-                    assert site.losses() == []
+                    assert backup_env.losses() == []
 
 
 @pytest.mark.slow
-def test_restores_flows_schedulers_and_new_queues(server, site, app):
+def test_restores_flows_schedulers_and_new_queues(server, backup_env, app):
     app(add(1, queue="other"))
-    with site.running():
+    with backup_env.running():
         app("await fill('mails'); await add('mails', { jobId: 'last' });")
-        site.await_change("last")
+        backup_env.await_change("last")
         before = app(
             "return [await queue('mails').getJobCounts(), await queue('mails').getJobSchedulers()]"
         )
         server.call("FLUSHALL")
-        done = site.restore("--queue", "mails", "--no-pause")
+        summary = backup_env.restore("--queue", "mails", "--no-pause")
     before[0]["completed"] = 0
     after = app(
         "return [await queue('mails').getJobCounts(), await queue('mails').getJobSchedulers()]"
     )
-    assert (after, done["stuck_parents"]) == (before, 0)
-    assert sturdis("queues", "check", site.url).returncode == 0
+    assert (after, summary["stuck_parents"]) == (before, 0)
+    assert sturdis("queues", "check", backup_env.url).returncode == 0
 
 
 @pytest.mark.slow
-def test_follows_worker_only_queue_from_its_first_job(server, site, app):
+def test_follows_worker_only_queue_from_its_first_job(server, backup_env, app):
     server.call("SET", "bull:mails:stalled-check", 1)  # all that a worker leaves
-    with site.running():
+    with backup_env.running():
         app(add(1, "{ priority: 2 }"))
-        site.await_change("1")
+        backup_env.await_change("1")
         server.call("FLUSHALL")
-        site.restore("--all-queues")
+        backup_env.restore("--all-queues")
     assert server.call("ZRANGE", "bull:mails:prioritized", 0, -1) == (b"1",)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("app", ["bull"], indirect=True)
-def test_bull_queue_keeps_its_format_after_a_flush(server, site, app):
+def test_bull_queue_keeps_its_format_after_a_flush(server, backup_env, app):
     app(add(1, LATER))
-    with site.running():
+    with backup_env.running():
         server.call("FLUSHALL")
-        site.next(Lost)
+        backup_env.next(Lost)
         app(add(4, LATER) + add(1))
-        site.await_change("5")
+        backup_env.await_change("5")
         app("for (const id of [1, 2, 3]) await (await queue('mails').getJob(id)).remove();")
-    assert site.losses() == [("flush", 1)]
+    assert backup_env.losses() == [("flush", 1)]
     server.call("FLUSHALL")
-    assert site.restore("--all-queues")["since_export"][0]["paused"]
+    assert backup_env.restore("--all-queues")["since_export"][0]["paused"]
 
 
 @pytest.mark.slow
-def test_the_jobs_are_offered_to_a_replacement_server(server, site, app, tmp_path):
+def test_the_jobs_are_offered_to_a_replacement_server(server, backup_env, app, tmp_path):
     app(add(3, LATER))
-    with site.running():
+    with backup_env.running():
         pass
     with start_server(tmp_path / "new") as new:
-        listed = sturdis("restore", site.address, "--into", f"redis://{LOOPBACK}:{new.port}")
-        assert "only if that server is gone" in " ".join(listed.stdout.split())
-        assert "replication mode" not in listed.stderr
-        (command,) = (line for line in listed.stdout.splitlines() if " --loss " in line)
+        result = sturdis("restore", backup_env.address, "--into", f"redis://{LOOPBACK}:{new.port}")
+        assert "only if that server is gone" in " ".join(result.stdout.split())
+        assert "replication mode" not in result.stderr
+        (command,) = (line for line in result.stdout.splitlines() if " --loss " in line)
         type_line(f"{command} --yes")
         assert new.call("ZCARD", "bull:mails:delayed") == 3
 
 
 @pytest.mark.slow
-def test_removal_by_the_application_is_not_a_loss(server, site, app):
+def test_removal_by_the_application_is_not_a_loss(server, backup_env, app):
     app(add(3, LATER) + add(2) + "await schedule('mails', 3600000);")
-    with site.running():
+    with backup_env.running():
         app(add(2, LATER) + add(1, "{ jobId: 'same', removeOnComplete: true }"))
-        site.await_change("same")
+        backup_env.await_change("same")
         app("await queue('mails').remove('1'); await queue('mails').remove('same');")
         app(add(1, "{ jobId: 'same' }") + "await schedule('mails', 7200000);")
         wait_until(
-            lambda: sum(one.id == "same" and bool(one.fields) for one in site.changes()) == 2,
+            lambda: (
+                sum(change.id == "same" and bool(change.fields) for change in backup_env.changes())
+                == 2
+            ),
             "it is stored",
         )
         app("await queue('mails').clean(0, 0, 'wait');")
-        assert site.status().problems == ()
-    with site.running():
-        assert (site.status().held, len(site.status().quiet)) == ((), 1)
-    assert site.restore("--queue", "mails", "--to", "before:clean")["jobs"] == 3
+        assert backup_env.status().problems == ()
+    with backup_env.running():
+        assert (backup_env.status().held, len(backup_env.status().quiet)) == ((), 1)
+    assert backup_env.restore("--queue", "mails", "--to", "before:clean")["jobs"] == 3
 
 
 @pytest.mark.slow
-def test_burst_records_a_gap_and_triggers_an_export(server, site, app):
+def test_burst_records_a_gap_and_triggers_an_export(server, backup_env, app):
     app(add(1, LATER))
     server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 100)
-    with site.running():
+    with backup_env.running():
         jobs = f"[...Array(2000)].map(() => ({{ name: 'job', opts: {LATER} }}))"
         app(f"await queue('mails').addBulk({jobs})")
         server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
         server.call("XADD", "bull:mails:events", "*", "event", "drained")
         server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
-        assert "gap in mails" in site.next(Missed).what
-        wait_until(lambda: site.newest().jobs == 2001, "the burst is exported")
-        assert "gap in mails" in site.status().notes[0]
+        assert "gap in mails" in backup_env.next(Missed).what
+        wait_until(lambda: backup_env.newest().jobs == 2001, "the burst is exported")
+        assert "gap in mails" in backup_env.status().notes[0]
         server.call("FLUSHALL")
-        assert site.restore("--all-queues")["jobs"] == 2001
+        assert backup_env.restore("--all-queues")["jobs"] == 2001
 
 
 @pytest.mark.slow
-def test_lists_jobs_that_may_have_run_during_archiver_downtime(server, site, app):
+def test_lists_jobs_that_may_have_run_during_archiver_downtime(server, backup_env, app):
     app(add(2) + add(1, LATER))
-    with site.running():
+    with backup_env.running():
         pass
     server.call("FLUSHALL")
-    with site.running():
-        assert "gap in mails" in site.status().notes[0]
-    done = site.restore("--all-queues")
-    assert [job["id"] for job in done["may_have_run"]] == ["1", "2"]
-    assert (done["jobs"], done["since_export"][0]["paused"]) == (3, True)
+    with backup_env.running():
+        assert "gap in mails" in backup_env.status().notes[0]
+    summary = backup_env.restore("--all-queues")
+    assert [job["id"] for job in summary["may_have_run"]] == ["1", "2"]
+    assert (summary["jobs"], summary["since_export"][0]["paused"]) == (3, True)
 
 
 @pytest.mark.slow
-def test_a_new_archiver_continues_where_the_last_ended(server, site, app):
+def test_a_new_archiver_continues_where_the_last_ended(server, backup_env, app):
     app(add(4))
-    with site.running():
+    with backup_env.running():
         pass
     app(finish(3) + "await queue('mails').drain();")
-    with site.running():
-        assert (site.losses(), site.status().notes) == ([("drain", 1)], ())
-    site.restore("--all-queues")
+    with backup_env.running():
+        assert (backup_env.losses(), backup_env.status().notes) == ([("drain", 1)], ())
+    backup_env.restore("--all-queues")
     assert numbers(app) == [4]
 
 
 @pytest.mark.slow
-def test_jobs_added_and_drained_during_archiver_downtime_are_a_gap(site, app):
+def test_jobs_added_and_drained_during_archiver_downtime_are_a_gap(backup_env, app):
     app(add(1))
-    with site.running():
+    with backup_env.running():
         pass
     app(add(3) + "await queue('mails').drain();")
-    late_ms = clock.now_ms() + site.newest().journal_ms
+    late_ms = clock.now_ms() + backup_env.newest().journal_ms
     wait_until(lambda: clock.now_ms() > late_ms, "the jobs are older than the journal's window")
-    with site.running():
-        (note,) = site.status().notes
+    with backup_env.running():
+        (note,) = backup_env.status().notes
     assert "new jobs were deleted before they were read" in note
 
 
 @pytest.mark.slow
-def test_finished_job_restored_under_a_used_id_is_not_lost_again(server, site, app):
+def test_finished_job_restored_under_a_used_id_is_not_lost_again(server, backup_env, app):
     app(add(3))
-    with site.running():
+    with backup_env.running():
         pass
     server.call("FLUSHALL")
     app(add(3) + finish(3))
-    assert site.restore("--all-queues", "--no-pause")["jobs"] == 3
+    assert backup_env.restore("--all-queues", "--no-pause")["jobs"] == 3
     app(finish(3))
-    assert site.losses() == []
+    assert backup_env.losses() == []
     assert numbers(app) == []
 
 
@@ -282,74 +287,74 @@ class StoreWithoutExports(FolderStore):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ids", ["free", "taken"])
-def test_flush_after_a_restore_loses_only_unfinished_jobs(server, site, app, ids):
+def test_flush_after_a_restore_loses_only_unfinished_jobs(server, backup_env, app, ids):
     app(add(5))
-    store = StoreWithoutExports(site.address)
-    with site.running(store):
+    store = StoreWithoutExports(backup_env.address)
+    with backup_env.running(store):
         server.call("FLUSHALL")
-        site.next(Lost)
+        backup_env.next(Lost)
         store.is_stalled = True
         app(add(5, LATER) * (ids == "taken"))
-        site.restore("--all-queues", "--no-pause")
+        backup_env.restore("--all-queues", "--no-pause")
         app(finish(2) + add(1, "{ jobId: 'last', delay: 86400000 }"))
-        site.await_change("last")
+        backup_env.await_change("last")
         expected = numbers(app)
     server.call("FLUSHALL")
-    assert site.losses() == [("flush", len(expected))]
-    with site.running():
-        assert site.losses() == [("flush", len(expected))]
-    site.restore("--all-queues", "--to", "1h ago", "--no-pause")
+    assert backup_env.losses() == [("flush", len(expected))]
+    with backup_env.running():
+        assert backup_env.losses() == [("flush", len(expected))]
+    backup_env.restore("--all-queues", "--to", "1h ago", "--no-pause")
     assert numbers(app) == expected
 
 
 @pytest.mark.slow
-def test_an_undone_loss_stays_undone_after_the_next_flush(server, site, app):
+def test_an_undone_loss_stays_undone_after_the_next_flush(server, backup_env, app):
     app(add(2))
-    with site.running():
+    with backup_env.running():
         server.call("FLUSHALL")
-        site.next(Lost)
-        site.restore("--all-queues")
-        while not site.next(Exported).record.losses[0].is_made_up:
+        backup_env.next(Lost)
+        backup_env.restore("--all-queues")
+        while not backup_env.next(Exported).record.losses[0].is_made_up:
             pass
         app(add(1, LATER) + finish(2))
-        site.await_change("2", "completed")
+        backup_env.await_change("2", "completed")
         server.call("FLUSHALL")
-        assert site.losses() == [("flush", 1)]
+        assert backup_env.losses() == [("flush", 1)]
 
 
 @pytest.mark.slow
 def test_reports_eviction(tmp_path):
     with start_server(tmp_path / "live") as server, node_application(server.port) as app:
-        site = Journaled(server.port, tmp_path / "store")
+        backup_env = Journaled(server.port, tmp_path / "store")
         app(add(3, LATER))
-        with site.running():
+        with backup_env.running():
             server.call("EXPIRE", "bull:mails:2", 86400)
             server.call("CONFIG", "SET", "maxmemory-policy", "volatile-lru", "maxmemory", 1)
             server.call("CONFIG", "SET", "maxmemory", 0)
-            status = site.status()
+            status = backup_env.status()
         assert [(loss.kind, loss.jobs) for loss in status.held] == [("eviction", 1)]
         assert "evicted 1 key" in status.notes[0]
-        site.restore("--all-queues")
+        backup_env.restore("--all-queues")
         assert numbers(app) == [1, 2, 3]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("damaged", ["export", "segment"])
-def test_damage_to_the_newest_objects_loses_no_older_job(server, site, app, damaged):
+def test_damage_to_the_newest_objects_loses_no_older_job(server, backup_env, app, damaged):
     app(add(3, LATER))
-    with site.running():
+    with backup_env.running():
         app(add(2, LATER))
-        site.await_change("5")
-    with site.running():
+        backup_env.await_change("5")
+    with backup_env.running():
         app(add(1, LATER))
-        site.await_change("6")
-    newest = site.newest().time_ms
+        backup_env.await_change("6")
+    newest = backup_env.newest().time_ms
     names = [records.object_name(newest, records.DATA)]
-    for name in names if damaged == "export" else segments.stored_since(site.store, newest):
-        site.store.upload(name, [b"damaged"])
-    assert sturdis("archive", "verify", site.address).returncode == 1
+    for name in names if damaged == "export" else segments.stored_since(backup_env.store, newest):
+        backup_env.store.upload(name, [b"damaged"])
+    assert sturdis("archive", "verify", backup_env.address).returncode == 1
     server.call("FLUSHALL")
-    site.restore("--all-queues")
+    backup_env.restore("--all-queues")
     assert numbers(app) == [*range(1, 7 if damaged == "export" else 6)]
 
 
@@ -365,48 +370,48 @@ class StoreThatFails(FolderStore):
 
 
 @pytest.mark.slow
-def test_journal_catches_up_after_a_store_outage(server, site, app):
+def test_journal_catches_up_after_a_store_outage(server, backup_env, app):
     app(add(1, LATER))
-    store = StoreThatFails(site.address)
-    with site.running(store) as exporter:
+    store = StoreThatFails(backup_env.address)
+    with backup_env.running(store) as exporter:
         store.is_away = True
         app(add(3, LATER))
-        site.next(notices.Interrupted)
+        backup_env.next(notices.Interrupted)
         assert exporter.samples()[0].value == 0
         store.is_away = False
-        site.await_change("4")
+        backup_env.await_change("4")
     server.call("FLUSHALL")
-    assert site.restore("--all-queues")["jobs"] == 4
+    assert backup_env.restore("--all-queues")["jobs"] == 4
 
 
 @pytest.mark.slow
-def test_a_user_without_xread_still_gets_exports(server, site, app):
+def test_a_user_without_xread_still_gets_exports(server, backup_env, app):
     app(add(2, LATER))
     server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@all", "-xread")
-    site.url = site.url.replace("//", "//r:pw@")
-    with site.running():
-        assert "cannot be followed" in site.next(Missed).what
-        assert not site.newest().is_journaled
+    backup_env.url = backup_env.url.replace("//", "//r:pw@")
+    with backup_env.running():
+        assert "cannot be followed" in backup_env.next(Missed).what
+        assert not backup_env.newest().is_journaled
 
 
 @pytest.mark.slow
 def test_the_stand_in_for_dragonfly_is_followed(tmp_path):
     with dragonfly.with_backend(tmp_path / "live") as (address, backend):
-        site = Journaled(backend.port, tmp_path / "store", address)
+        backup_env = Journaled(backend.port, tmp_path / "store", address)
         with node_application(backend.port) as app:
             app(add(2))
-            with site.running():
+            with backup_env.running():
                 app(add(4) + finish(3) + add(1, LATER))
-                site.await_change("7")
+                backup_env.await_change("7")
                 expected = numbers(app)
                 backend.call("FLUSHALL")
-                assert site.losses() == [("flush", 4)]
-                site.restore("--all-queues")
+                assert backup_env.losses() == [("flush", 4)]
+                backup_env.restore("--all-queues")
             assert numbers(app) == expected
 
 
-def run_until_stored(*words):
-    command = [Path(sys.executable).with_name("sturdis"), "archive", "run", "--json", *words]
+def run_until_stored(*args):
+    command = [Path(sys.executable).with_name("sturdis"), "archive", "run", "--json", *args]
     with subprocess.Popen([*command, "--no-snapshots"], stdout=subprocess.PIPE) as process:
         events = []
         for line in process.stdout:
@@ -417,18 +422,20 @@ def run_until_stored(*words):
 
 
 @pytest.mark.slow
-def test_a_server_without_replication_gets_exports_only_in_a_new_store(server, site, app, tmp_path):
+def test_a_server_without_replication_gets_exports_only_in_a_new_store(
+    server, backup_env, app, tmp_path
+):
     app(add(1))
     for _start in range(2):
-        status, events = run_until_stored(site.url, site.address)
+        status, events = run_until_stored(backup_env.url, backup_env.address)
         assert (status, [event["event"] for event in events]) == (
             0,
             ["archive-kind", "archive-exported"],
         )
-    assert len(storage.listing(site.store).times) == 2
+    assert len(storage.listing(backup_env.store).times) == 2
 
     stream = tmp_path / "stream"
-    words = (
+    args = (
         "--port",
         "0",
         "--metrics-port",
@@ -440,12 +447,12 @@ def test_a_server_without_replication_gets_exports_only_in_a_new_store(server, s
     )
     assert (
         sturdis(
-            "up", *words, "--", sys.executable, "-m", "sturdis", "cli", "wait", "1", "0"
+            "up", *args, "--", sys.executable, "-m", "sturdis", "cli", "wait", "1", "0"
         ).returncode
         == 0
     )
-    refused = sturdis("archive", "run", f"redis://{LOOPBACK}:{server.port}", str(stream), "--adopt")
-    assert error_code(refused) == "archive.refused"
+    result = sturdis("archive", "run", f"redis://{LOOPBACK}:{server.port}", str(stream), "--adopt")
+    assert error_code(result) == "archive.refused"
     assert not (stream / "sturdis-exports.json").exists()
 
 
@@ -454,38 +461,46 @@ def test_the_journal_follows_a_failover_of_sentinel(tmp_path):
     fast = ("--repl-diskless-sync-delay", "0")
     with ExitStack() as stack:
         old = stack.enter_context(start_server(tmp_path / "old", *fast))
-        follows = ("--replicaof", LOOPBACK, str(old.port))
-        new = stack.enter_context(start_server(tmp_path / "new", *follows))
+        replica_args = ("--replicaof", LOOPBACK, str(old.port))
+        new = stack.enter_context(start_server(tmp_path / "new", *replica_args))
         stack.enter_context(node_application(old.port))(add(2, LATER))
         wait_until(lambda: new.call("ZCARD", "bull:mails:delayed") == 2, "it has replicated")
         watcher = stack.enter_context(sentinel(tmp_path / "sentinel", jobs=old.port))
-        site = Journaled(watcher.port, tmp_path / "store")
-        with site.running():
+        backup_env = Journaled(watcher.port, tmp_path / "store")
+        with backup_env.running():
             wait_until(lambda: watcher.call("SENTINEL", "FAILOVER", "jobs") == b"OK", "it begins")
-            named = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "jobs")
-            wait_until(lambda: int(watcher.call(*named)[1]) == new.port, "it has failed over")
+            master_query = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "jobs")
+            wait_until(
+                lambda: int(watcher.call(*master_query)[1]) == new.port, "it has failed over"
+            )
             old.kill()
             app = stack.enter_context(node_application(new.port))
             app(add(1, LATER))
-            wait_until(lambda: site.newest().jobs == 3 or site.changes(), "the new job is stored")
-            assert site.losses() == []
+            wait_until(
+                lambda: backup_env.newest().jobs == 3 or backup_env.changes(),
+                "the new job is stored",
+            )
+            assert backup_env.losses() == []
             app(add(1, LATER))
-            site.await_change("4")
+            backup_env.await_change("4")
             new.call("FLUSHALL")
-            site.restore("--all-queues")
+            backup_env.restore("--all-queues")
         assert numbers(app) == [1, 1, 2, 2]
 
 
 @pytest.mark.slow
-def test_with_a_key_the_journal_and_the_lost_jobs_are_encrypted(server, site, app, tmp_path):
+def test_with_a_key_the_journal_and_the_lost_jobs_are_encrypted(server, backup_env, app, tmp_path):
     key = Key(tmp_path / "key")
-    site.store = open_store(site.address, [str(key.path)])
+    backup_env.store = open_store(backup_env.address, [str(key.path)])
     app(add(1, LATER))
-    with site.running():
+    with backup_env.running():
         app(add(1, LATER))
-        site.await_change("2")
+        backup_env.await_change("2")
         server.call("FLUSHALL")
-        site.next(Lost)
-    stored = [*Path(site.address).glob("journal/*"), *Path(site.address).glob("exports/*.gone.*")]
+        backup_env.next(Lost)
+    stored = [
+        *Path(backup_env.address).glob("journal/*"),
+        *Path(backup_env.address).glob("exports/*.gone.*"),
+    ]
     assert {path.read_bytes()[:18] for path in stored} == {b"age-encryption.org"}
-    assert site.restore("--all-queues", *key.option)["jobs"] == 2
+    assert backup_env.restore("--all-queues", *key.option)["jobs"] == 2

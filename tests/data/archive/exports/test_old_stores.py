@@ -20,14 +20,14 @@ DRAIN = "await queue('mails').drain(true);"
 
 
 @pytest.fixture
-def site(tmp_path):
+def backup_env(tmp_path):
     with ExitStack() as stack:
         yield Exports(tmp_path, stack)
 
 
-def restore_as_old(site, *options):
+def restore_as_old(backup_env, *options):
     """Restore from a copy of the backup, stripped of everything 0.2.0 did not write."""
-    old = shutil.copytree(site.address, site.folder / "old", dirs_exist_ok=True)
+    old = shutil.copytree(backup_env.address, backup_env.folder / "old", dirs_exist_ok=True)
     for path in Path(old).glob("exports/*.gone.*"):
         path.unlink()
     for path in Path(old).glob("exports/*.json"):
@@ -35,42 +35,46 @@ def restore_as_old(site, *options):
         for field in ("flushes", "evictions", "journal_ms", "compared_since_ms", "missed"):
             del record[field]
         path.write_text(json.dumps(record))
-    answer = sturdis("restore", str(old), "--into", site.url, "--yes", "--json", *options)
-    assert answer.returncode == 0, answer.stdout + answer.stderr
-    return json.loads(answer.stdout)
+    result = sturdis("restore", str(old), "--into", backup_env.url, "--yes", "--json", *options)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return json.loads(result.stdout)
 
 
 @pytest.mark.slow
-def test_an_old_drain_is_found(site):
-    site.app(add("mails", 3, LATER))
-    record = site.export()
-    site.app(DRAIN)
+def test_an_old_drain_is_found(backup_env):
+    backup_env.app(add("mails", 3, LATER))
+    record = backup_env.export()
+    backup_env.app(DRAIN)
     for _export in range(SEARCHED_EXPORTS + 5):
-        record = site.export(record)
-    assert restore_as_old(site, "--all-queues")["jobs"] == 3
+        record = backup_env.export(record)
+    assert restore_as_old(backup_env, "--all-queues")["jobs"] == 3
 
 
 @pytest.mark.slow
-def test_a_drain_is_found_although_the_events_are_trimmed(site):
-    site.app(add("mails", 12, LATER))
-    before = site.export()
-    site.app(DRAIN + add("mails", 20) + finish("mails", 19))
-    site.export()
-    site.app(finish("mails", 1))
-    site.server.call("XTRIM", "bull:mails:events", "MAXLEN", 1)
-    site.export()
-    done = restore_as_old(site, "--all-queues", "--to", shown_time(before.time_ms))
-    assert (done["jobs"], site.unfinished("mails"), done["may_have_run"]) == (12, 12, [])
+def test_a_drain_is_found_although_the_events_are_trimmed(backup_env):
+    backup_env.app(add("mails", 12, LATER))
+    before = backup_env.export()
+    backup_env.app(DRAIN + add("mails", 20) + finish("mails", 19))
+    backup_env.export()
+    backup_env.app(finish("mails", 1))
+    backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 1)
+    backup_env.export()
+    summary = restore_as_old(backup_env, "--all-queues", "--to", shown_time(before.time_ms))
+    assert (summary["jobs"], backup_env.unfinished("mails"), summary["may_have_run"]) == (
+        12,
+        12,
+        [],
+    )
 
 
 @pytest.mark.slow
-def test_a_rollback_is_found_although_more_jobs_were_added(site):
-    site.app(add("mails", 4, LATER))
-    saved = site.save()
-    site.app(add("mails", 3, LATER))
-    site.export()
-    site.restart(saved)
-    site.app(add("mails", 5, LATER))
-    site.export()
-    assert restore_as_old(site, "--all-queues")["accidents"][0]["accident"] == "rollback"
-    assert site.unfinished("mails") == 12
+def test_a_rollback_is_found_although_more_jobs_were_added(backup_env):
+    backup_env.app(add("mails", 4, LATER))
+    saved = backup_env.save()
+    backup_env.app(add("mails", 3, LATER))
+    backup_env.export()
+    backup_env.restart(saved)
+    backup_env.app(add("mails", 5, LATER))
+    backup_env.export()
+    assert restore_as_old(backup_env, "--all-queues")["accidents"][0]["accident"] == "rollback"
+    assert backup_env.unfinished("mails") == 12

@@ -129,27 +129,30 @@ def test_more_queues_take_no_more_round_trips(server, app):
         names = [Queue("bull", f"q{number}") for number in numbers]
         for queue in names:
             app(f"await add('{queue.name}');")
-        with CountingLink(address) as link, Masters(link) as masters, Follower() as follower:
+        with CountingLink(address) as conn, Masters(conn) as masters, Follower() as follower:
             for queue in names:
                 follower.follow(queue)
             follower.read(masters)
             for queue in names:
                 app(f"await addFlow('{queue.name}'); await add('{queue.name}', {{ delay: 1e7 }});")
-            link.round_trips = 0
+            conn.round_trips = 0
             rereader = Rereader(new_block, lambda _block: None, pytest.fail)
             with rereader.relatives:
                 batches = follower.read(masters)
                 readings = {
-                    each.queue: Reading(new_block(each.queue), each.events) for each in batches
+                    batch.queue: Reading(new_block(batch.queue), batch.events) for batch in batches
                 }
                 rereader.read(masters, readings)
                 rereader.poll(masters, names, follower.cursors)
             read = [
-                change for each in readings.values() for change in each.changes if change.fields
+                change
+                for reading in readings.values()
+                for change in reading.changes
+                if change.fields
             ]
             assert len(read) == 6 * len(names)
-            assert link.settings_reads <= 1
-            return link.round_trips
+            assert conn.settings_reads <= 1
+            return conn.round_trips
 
     def new_block(queue):
         return Block(queue.prefix, queue.name, 0, 0)
@@ -171,13 +174,13 @@ def test_a_job_that_has_run_without_its_data_is_offered(
 ):
     is_certain = is_exported or retention == "undefined"  # otherwise no trace of it is left
     restored = [2, 4] if is_certain else [1, 2, 3, 4, 5]
-    site = Journaled(server.port, tmp_path / "store")
+    backup_env = Journaled(server.port, tmp_path / "store")
     app("for (let n = 0; n < 5; n++) await add('mails');")
-    with site.running():
+    with backup_env.running():
         pass
     evict(server, "bull:mails:2", "bull:mails:4", "bull:mails:id")
     if is_exported:
-        with site.running():
+        with backup_env.running():
             pass
     app(
         f"const options = {{ connection, removeOnComplete: {retention} }};"
@@ -186,12 +189,12 @@ def test_a_job_that_has_run_without_its_data_is_offered(
         " await (await worker.getNextJob('token')).moveToCompleted(1, 'token', false);"
         "await worker.close();"
     )
-    (loss,) = site.status().held
+    (loss,) = backup_env.status().held
     assert (loss.kind, loss.jobs) == ("eviction" if is_certain else "", len(restored))
-    done = site.restore("--queue", "mails", "--to", "1h ago")
+    summary = backup_env.restore("--queue", "mails", "--to", "1h ago")
     waiting = "(await queue('mails').getWaiting()).map((job) => job.data.number)"
     assert app(f"return {waiting}") == restored
-    assert len(done["may_have_run"]) == (0 if is_certain else len(restored))
+    assert len(summary["may_have_run"]) == (0 if is_certain else len(restored))
 
 
 @pytest.mark.tier("older-bullmq")
@@ -215,10 +218,12 @@ def test_an_export_of_bull_reads_only_the_jobs_that_have_changed(server, app, tm
 def test_without_psubscribe_the_backup_of_bull_says_what_it_can_lose(server, app, tmp_path):
     app("await add('mails');")
     server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@all", "-psubscribe")
-    site = Journaled(server.port, tmp_path / "store", f"redis://r:pw@{LOOPBACK}:{server.port}")
-    with site.running():
-        assert "until the next export, every 60s" in site.next(Missed).what
-    record = site.newest()
+    backup_env = Journaled(
+        server.port, tmp_path / "store", f"redis://r:pw@{LOOPBACK}:{server.port}"
+    )
+    with backup_env.running():
+        assert "until the next export, every 60s" in backup_env.next(Missed).what
+    record = backup_env.newest()
     assert (record.is_journaled, record.every_ms) == (False, 60_000)
 
 
@@ -233,6 +238,6 @@ def test_a_new_stream_has_no_gap_where_the_server_does_not_count_entries(tmp_pat
                 "XADD", queue.key("events"), "MAXLEN", kept, "*", "event", "added", "jobId", job
             )
         address = at_address(f"redis://{LOOPBACK}:{server.port}").address
-        with Link(address) as link, Masters(link) as masters, Follower() as follower:
+        with Link(address) as conn, Masters(conn) as masters, Follower() as follower:
             follower.follow(queue)
             assert [batch.gap for batch in follower.read(masters)] == [gap]

@@ -28,13 +28,13 @@ TIMES = st.integers(1_700_000_000_000, 1_700_000_000_040)
 @settings(derandomize=True, deadline=None)
 @given(st.sets(TIMES, min_size=1), st.sets(TIMES), TIMES, st.lists(TIMES, max_size=2))
 def test_pruning_keeps_every_export_that_a_kept_time_needs(complete, unfinished, since, kept):
-    names = [object_name(one, DATA) for one in complete | unfinished]
-    names += [*(object_name(one, RECORD) for one in complete), "exports/notes.txt"]
-    removed = retention.expired(Listing.of((name, 1) for name in names), since, kept)
+    names = [object_name(time_ms, DATA) for time_ms in complete | unfinished]
+    names += [*(object_name(time_ms, RECORD) for time_ms in complete), "exports/notes.txt"]
+    removed = retention.expired(Listing.from_objects((name, 1) for name in names), since, kept)
 
-    first = max((one for one in complete if one <= since), default=0)
+    first = max((time_ms for time_ms in complete if time_ms <= since), default=0)
     assert {*map(time_of, removed)} == {
-        one for one in complete | unfinished if one < first and one not in kept
+        time_ms for time_ms in complete | unfinished if time_ms < first and time_ms not in kept
     }
     assert object_name(max(complete), DATA) not in removed
     assert sorted(removed, key=lambda name: name.endswith(DATA)) == [*removed]
@@ -85,9 +85,9 @@ def test_slow_export_extends_loss_window_and_deadline():
     ],
 )
 def test_the_fate_of_a_job_follows_the_evidence(state, due, event, seen, expected):
-    place = str(due * DELAY_UNIT)
-    job = JobLine(prefix="bull", queue="q", state=state, id="1", fields={}, place=place)
+    score = str(due * DELAY_UNIT)
+    job = JobLine(prefix="bull", queue="q", state=state, id="1", fields={}, place=score)
     evidence = Evidence(is_complete=seen != "part", was_cleaned=seen == "cleaned", now_ms=1000)
-    known, line = interpret(job, LastEvent(event), evidence)
-    fate = rules.fate_of(known, rules.Policy())
+    facts, line = interpret(job, LastEvent(event), evidence)
+    fate = rules.fate_of(facts, rules.Policy())
     assert (fate, rules.returning(line, fate, 1000).state) == expected

@@ -41,9 +41,9 @@ class Application:
         """Run an action of application.mjs, and return its result."""
         print(json.dumps([action, *arguments]), file=self._process.stdin, flush=True)
         assert select.select([self._process.stdout], [], [], PATIENCE)[0], f"{action} hangs"
-        answer = self._process.stdout.readline()
-        assert answer, "the application has exited; see application.log"
-        return json.loads(answer)
+        line = self._process.stdout.readline()
+        assert line, "the application has exited; see application.log"
+        return json.loads(line)
 
     def events(self):
         """Return the ledger, without a last line that is still being written."""

@@ -100,10 +100,10 @@ class Deployment:
 
     def sturdis(self, *arguments):
         self.note(f"$ sturdis {' '.join(arguments)}")
-        answer = sturdis(*arguments, "--json", env=self._environment, cwd=self.directory)
-        values = json.loads(answer.stdout or "{}")
-        self.note(f"exit code {answer.returncode}: {json.dumps(values)}\n{answer.stderr}")
-        return Answer(answer.returncode, values)
+        result = sturdis(*arguments, "--json", env=self._environment, cwd=self.directory)
+        values = json.loads(result.stdout or "{}")
+        self.note(f"exit code {result.returncode}: {json.dumps(values)}\n{result.stderr}")
+        return Answer(result.returncode, values)
 
 
 def _stop(backup, signal_number=signal.SIGTERM):

@@ -62,7 +62,7 @@ def _some_queues(trial):
 def eviction(trial):
     """Fill the server with a cache until it has evicted a share of BullMQ's keys."""
     server = trial.deployment.server
-    wanted = trial.random.uniform(0.2, 0.6) * server.call("DBSIZE")
+    target_count = trial.random.uniform(0.2, 0.6) * server.call("DBSIZE")
     reminders = {f"bull:emails:{job.id}" for job in trial.survey() if "reminder" in job.uid}
     evicted = set()
     server.call("CONFIG", "SET", "notify-keyspace-events", "Ee")
@@ -79,7 +79,7 @@ def eviction(trial):
         leave_free(server, FREE_BYTES)
         entries = 0
         # Without a lost job, `archive status` would be right not to alert.
-        while len(evicted) < wanted or not evicted & reminders:
+        while len(evicted) < target_count or not evicted & reminders:
             entries += 1
             client.set(f"cache:{entries}", CACHE_ENTRY)
             collect(0)

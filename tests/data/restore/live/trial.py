@@ -115,7 +115,7 @@ class Trial:
         deployment, facts = self.deployment, self.facts
         self.application.call("start")
         deployment.start_backup()
-        self._stored_in(1_000)
+        self._wait_until_stored(1_000)
         if facts.loss == "rollback":
             self._save_snapshot()
             deployment.snapshot.replace(deployment.directory / "older.rdb")
@@ -129,7 +129,7 @@ class Trial:
 
     def _store_backlog(self, ms):
         facts = self.facts
-        status = self._stored_in(ms)
+        status = self._wait_until_stored(ms)
         assert not facts.failures, facts.failures
         facts.alerts["before"] = has_alert(status)
         facts.stored_until = status.values["stored_until_ms"]
@@ -224,7 +224,7 @@ class Trial:
         if (exit_code := deployment.backup.poll()) is not None:
             facts.failures.append(f"the backup process exited with {exit_code}")
 
-    def _stored_in(self, ms):
+    def _wait_until_stored(self, ms):
         """Let the application work, and return `archive status` once that work is stored."""
         clock.sleep(ms / 1000)
         moment = clock.now_ms()
@@ -232,26 +232,26 @@ class Trial:
 
     def _status(self, is_final=lambda _status: True):
         """Return `archive status` once the backup itself has no faults, such as lagging behind."""
-        deployment, answers = self.deployment, []
+        deployment, statuses = self.deployment, []
 
         def is_current():
             status = deployment.sturdis("archive", "status", deployment.url, deployment.store)
-            answers.append(status)
+            statuses.append(status)
             if deployment.backup.poll() is not None:
                 return True
             return status.values.get("faults") == [] and is_final(status)
 
         self._wait(is_current, "archive status")
-        status = answers[-1]
+        status = statuses[-1]
         if bool(status.exit_code) != has_alert(status):
             self.facts.failures.append(f"archive status exited with {status.exit_code}")
         return status
 
     def _command(self, *arguments):
-        answer = self.deployment.sturdis(*arguments)
-        if answer.exit_code:
-            self.facts.failures.append(f"{' '.join(arguments)} exited with {answer.exit_code}")
-        return answer.values
+        result = self.deployment.sturdis(*arguments)
+        if result.exit_code:
+            self.facts.failures.append(f"{' '.join(arguments)} exited with {result.exit_code}")
+        return result.values
 
     def _wait(self, holds, step):
         """Wait for a step. After a timeout the trial continues, to account for the jobs."""

@@ -72,11 +72,11 @@ def work(server, count, *, leaves_one=False):
 
 def missing(server, store, *options):
     """Return what is missing, by queue and state: the ids, and whether they have run."""
-    answer = sturdis("archive", "missing", str(store), "--target", url(server), "--json", *options)
-    assert answer.returncode in {0, 1}, answer.stdout + answer.stderr
-    found = json.loads(answer.stdout)
-    assert answer.returncode == bool(found)
-    return {(one["queue"], one["state"]): (one["ids"], one["ran"]) for one in found}
+    result = sturdis("archive", "missing", str(store), "--target", url(server), "--json", *options)
+    assert result.returncode in {0, 1}, result.stdout + result.stderr
+    groups = json.loads(result.stdout)
+    assert result.returncode == bool(groups)
+    return {(group["queue"], group["state"]): (group["ids"], group["ran"]) for group in groups}
 
 
 @pytest.mark.slow
@@ -98,20 +98,20 @@ def test_jobs_lost_to_a_power_cut_are_listed_and_restored_once(tmp_path):
             add(back, "order", queue="orders", jobId="order-A")  # the same job once more
             archiver.next(Followed)
             saved = tmp_path / "saved.jsonl"
-            found = missing(back, store, "--export", str(saved), "--rerun-active")
-            (done,), ran = found.pop(("mails", "completed"))
+            groups = missing(back, store, "--export", str(saved), "--rerun-active")
+            (done,), ran = groups.pop(("mails", "completed"))
             assert done.startswith("2-")
             assert ran == "yes"
-            assert found.pop(("mails", "active")) == (["3"], "perhaps")
-            assert found.pop(("orders", "unknown")) == ([], "unknown")  # as `status` has it
-            assert found == {("mails", "waiting"): (["4"], "no")}
+            assert groups.pop(("mails", "active")) == (["3"], "perhaps")
+            assert groups.pop(("orders", "unknown")) == ([], "unknown")  # as `status` has it
+            assert groups == {("mails", "waiting"): (["4"], "no")}
             assert sturdis("archive", "accept", str(store), "--queue", "orders").returncode == 0
             restored = sturdis("queues", "restore", "--yes", "--target", url(back), str(saved))
             assert restored.returncode == 0, restored.stderr
             assert missing(back, store) == {}
-            shown = sturdis("archive", "missing", str(store)).stdout.splitlines()
-            assert shown[2].startswith("Lost between 20")
-            assert "mails active 1 was active 3" in [" ".join(line.split()) for line in shown]
+            lines = sturdis("archive", "missing", str(store)).stdout.splitlines()
+            assert lines[2].startswith("Lost between 20")
+            assert "mails active 1 was active 3" in [" ".join(line.split()) for line in lines]
             assert sorted(work(back, 4)) == ["begun", "kept", "lost", "new"]
             assert missing(back, store) == {}
 
@@ -130,8 +130,8 @@ def test_flushed_jobs_are_missing_until_restored(tmp_path, flush):
         wait_until_stored(server)
         too_old = missing(server, store, "--since", "0s")
         assert too_old == {("mails", "unknown"): ([], "unknown")}
-        found = missing(server, store, "--export", str(saved))
-        assert found == {("mails", "waiting"): (["1", "2"], "no")}
+        groups = missing(server, store, "--export", str(saved))
+        assert groups == {("mails", "waiting"): (["1", "2"], "no")}
         restored = sturdis("queues", "restore", "--yes", "--target", url(server), str(saved))
         assert restored.returncode == 0, restored.stderr
         assert missing(server, store) == {}
@@ -150,8 +150,8 @@ def test_a_parent_waits_again_for_its_children(tmp_path):
             archiver.next(Followed)
             add(back, "new")
             saved = tmp_path / "saved.jsonl"
-            found = missing(back, store, "--export", str(saved))
-            assert {state for _queue, state in found} == {"waiting", "waiting-children"}
+            groups = missing(back, store, "--export", str(saved))
+            assert {state for _queue, state in groups} == {"waiting", "waiting-children"}
             restored = sturdis("queues", "restore", "--yes", "--target", url(back), str(saved))
             assert restored.returncode == 0, restored.stderr
             done = work(back, 3)
@@ -167,7 +167,7 @@ def test_jobs_finished_during_an_archive_gap_are_not_missing(tmp_path):
             add(server, "done", removeOnComplete=True)
             wait_until_stored(server)
         assert work(server, 1) == ["done"]
-    with start_server(live, *ON_DISK, port=server.port) as again:
-        with archiving(again, store, known=True) as archiver:
+    with start_server(live, *ON_DISK, port=server.port) as restarted:
+        with archiving(restarted, store, known=True) as archiver:
             assert archiver.next(Followed).anew
-        assert missing(again, store) == {}
+        assert missing(restarted, store) == {}

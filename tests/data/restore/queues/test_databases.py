@@ -26,7 +26,7 @@ def stack():
 
 
 @pytest.fixture
-def site(tmp_path, stack):
+def backup_env(tmp_path, stack):
     return filled(Exports(tmp_path, stack))
 
 
@@ -35,26 +35,28 @@ def other(tmp_path_factory, stack):
     return Exports(tmp_path_factory.mktemp("other"), stack)
 
 
-def filled(site, second="mails"):
-    site.plant("mails", 3, 0)
-    site.plant(second, 2, 1)
-    return site
+def filled(backup_env, second="mails"):
+    backup_env.plant("mails", 3, 0)
+    backup_env.plant(second, 2, 1)
+    return backup_env
 
 
-def jobs(site):
-    return [site.unfinished("mails", db) + site.unfinished("bills", db) for db in range(3)]
+def jobs(backup_env):
+    return [
+        backup_env.unfinished("mails", db) + backup_env.unfinished("bills", db) for db in range(3)
+    ]
 
 
-def flush(site, db):
-    site.server.call_all([("SELECT", db), ("FLUSHDB",)])
+def flush(backup_env, db):
+    backup_env.server.call_all([("SELECT", db), ("FLUSHDB",)])
 
 
-def export(site, url, **options):
-    return taking.take(at_address(url), site.store, HOUR_MS, **options)
+def export(backup_env, url, **options):
+    return taking.take(at_address(url), backup_env.store, HOUR_MS, **options)
 
 
-def restore(site, url, *options):
-    return sturdis("restore", site.address, "--all-queues", "--into", url, "--yes", *options)
+def restore(backup_env, url, *options):
+    return sturdis("restore", backup_env.address, "--all-queues", "--into", url, "--yes", *options)
 
 
 @pytest.mark.slow
@@ -66,72 +68,74 @@ def restore(site, url, *options):
 def test_flush_is_undone_only_in_its_database(
     *, kind, second, flushed, database, host, tmp_path, stack
 ):
-    site = filled(kind(tmp_path, stack), second)
-    url = site.url.replace(LOOPBACK, host)
-    with site.backed_up():
-        flush(site, flushed)
-        before, intact = jobs(site), f"{url}/{1 - flushed}"
-        refused = restore(site, intact)
-        assert (error_code(refused), jobs(site)) == ("archive.moment", before)
-        assert f"(database {flushed})" in refused.stderr
-        listed = json.loads(sturdis("restore", site.address, "--into", intact, "--json").stdout)
+    backup_env = filled(kind(tmp_path, stack), second)
+    url = backup_env.url.replace(LOOPBACK, host)
+    with backup_env.backed_up():
+        flush(backup_env, flushed)
+        before, intact = jobs(backup_env), f"{url}/{1 - flushed}"
+        result = restore(backup_env, intact)
+        assert (error_code(result), jobs(backup_env)) == ("archive.moment", before)
+        assert f"(database {flushed})" in result.stderr
+        listed = json.loads(
+            sturdis("restore", backup_env.address, "--into", intact, "--json").stdout
+        )
         (loss,) = listed["losses"]
         assert ([queue["db"] for queue in loss["queues"]], listed["problems"]) == ([flushed], [])
-        planned = json.loads(restore(site, url + database, "--dry-run", "--json").stdout)
-        assert (len(planned["queues"]), jobs(site)) == (1, before)
-        assert (restore(site, url + database).returncode, jobs(site)) == (0, [3, 2, 0])
+        planned = json.loads(restore(backup_env, url + database, "--dry-run", "--json").stdout)
+        assert (len(planned["queues"]), jobs(backup_env)) == (1, before)
+        assert (restore(backup_env, url + database).returncode, jobs(backup_env)) == (0, [3, 2, 0])
 
 
-def test_recorded_loss_is_not_copied_into_another_database(site):
-    flush(site, 0)
-    with site.backed_up():
-        flush(site, 1)
-    assert "(database 1)" in restore(site, f"{site.url}/0").stderr
-    assert jobs(site) == [0, 0, 0]
+def test_recorded_loss_is_not_copied_into_another_database(backup_env):
+    flush(backup_env, 0)
+    with backup_env.backed_up():
+        flush(backup_env, 1)
+    assert "(database 1)" in restore(backup_env, f"{backup_env.url}/0").stderr
+    assert jobs(backup_env) == [0, 0, 0]
 
 
 @pytest.mark.slow
-def test_backup_of_one_database_moves_only_lost_jobs(site):
-    export(site, f"{site.url}/1")
+def test_backup_of_one_database_moves_only_lost_jobs(backup_env):
+    export(backup_env, f"{backup_env.url}/1")
     partial = ("the exports cover only database 1 of this server",)
     for database, expected in {"": ((), partial), "/0": (partial, ()), "/1": ((), ())}.items():
-        status = inventory.status(site.store, at_address(site.url + database))
+        status = inventory.status(backup_env.store, at_address(backup_env.url + database))
         assert (status.problems, status.notes) == expected
-    assert error_code(restore(site, f"{site.url}/2")) == "archive.moment"
-    flush(site, 1)
-    restore(site, f"{site.url}/2")
-    assert jobs(site) == [3, 0, 2]
+    assert error_code(restore(backup_env, f"{backup_env.url}/2")) == "archive.moment"
+    flush(backup_env, 1)
+    restore(backup_env, f"{backup_env.url}/2")
+    assert jobs(backup_env) == [3, 0, 2]
 
 
-def test_databases_are_not_merged_on_another_server(site, other):
-    site.export()
-    assert (error_code(restore(site, f"{other.url}/2")), jobs(other)) == ("usage", [0, 0, 0])
-    assert "bull:mails (database 0)" in restore(site, f"{other.url}/1").stderr
+def test_databases_are_not_merged_on_another_server(backup_env, other):
+    backup_env.export()
+    assert (error_code(restore(backup_env, f"{other.url}/2")), jobs(other)) == ("usage", [0, 0, 0])
+    assert "bull:mails (database 0)" in restore(backup_env, f"{other.url}/1").stderr
     assert jobs(other) == [0, 2, 0]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("exported", "expected"), [("", 3), ("/1", 2)])
-def test_restores_onto_a_server_without_select(site, other, exported, expected):
-    export(site, site.url + exported)
+def test_restores_onto_a_server_without_select(backup_env, other, exported, expected):
+    export(backup_env, backup_env.url + exported)
     other.server.call("ACL", "SETUSER", "default", "-select")
-    answer = restore(site, f"{other.url}/0")
-    assert (answer.returncode, other.unfinished("mails")) == (0, expected), answer.stderr
+    result = restore(backup_env, f"{other.url}/0")
+    assert (result.returncode, other.unfinished("mails")) == (0, expected), result.stderr
 
 
-def test_exporter_accepts_another_host_name_but_no_other_scope(site):
-    site.export()
-    export(site, site.url.replace(LOOPBACK, OTHER_NAME))
+def test_exporter_accepts_another_host_name_but_no_other_scope(backup_env):
+    backup_env.export()
+    export(backup_env, backup_env.url.replace(LOOPBACK, OTHER_NAME))
     with pytest.raises(ArchiveError, match="another server or database"):
-        export(site, f"{site.url}/1")
-    assert export(site, f"{site.url}/1", adopt=True).losses == ()
+        export(backup_env, f"{backup_env.url}/1")
+    assert export(backup_env, f"{backup_env.url}/1", adopt=True).losses == ()
 
 
-def test_sentinel_name_identifies_a_restarted_source(site, tmp_path):
-    flush(site, 0)
-    with sentinel(tmp_path / "sentinel", main=site.server.port) as watcher:
+def test_sentinel_name_identifies_a_restarted_source(backup_env, tmp_path):
+    flush(backup_env, 0)
+    with sentinel(tmp_path / "sentinel", main=backup_env.server.port) as watcher:
         url = f"redis://{LOOPBACK}:{watcher.port}"
-        export(site, url)
-        site.restart(site.save())
-        assert error_code(restore(site, f"{url}/0")) == "archive.moment"
-    assert jobs(site) == [0, 2, 0]
+        export(backup_env, url)
+        backup_env.restart(backup_env.save())
+        assert error_code(restore(backup_env, f"{url}/0")) == "archive.moment"
+    assert jobs(backup_env) == [0, 2, 0]

@@ -27,129 +27,142 @@ ALL_JOBS |= {f"part-{number}-{part}" for number in range(6) for part in range(2)
 
 
 @pytest.fixture(params=[Stream, Journal])
-def site(request, tmp_path):
+def backup_env(request, tmp_path):
     with ExitStack() as stack:
         yield request.param(tmp_path, stack)
 
 
-def node(site, task):
-    return [tiers.program("node"), SUPPORT / "partial.mjs", str(site.server.port), task]
+def node(backup_env, task):
+    return [tiers.program("node"), SUPPORT / "partial.mjs", str(backup_env.server.port), task]
 
 
-def app(site, task):
-    printed = subprocess.run(node(site, task), check=True, stdout=subprocess.PIPE).stdout
-    return json.loads(printed or "[]")
+def app(backup_env, task):
+    output = subprocess.run(node(backup_env, task), check=True, stdout=subprocess.PIPE).stdout
+    return json.loads(output or "[]")
 
 
-def evict(site, keys):
+def evict(backup_env, keys):
     """A stand-in for an eviction of chosen keys: the server evicts a cache, and DEL the rest."""
-    call = site.server.call
+    call = backup_env.server.call
     call("SET", "cache", "x" * 500_000, "EX", 1000)
     call("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
     deletions = [("DEL", key) for key in keys]
     lift = ("CONFIG", "SET", "maxmemory", 0)
-    site.server.call_all([("CONFIG", "SET", "maxmemory", 1), ("PING",), *deletions, lift])
-    assert site.server.info("stats")["evicted_keys"] != "0"
+    backup_env.server.call_all([("CONFIG", "SET", "maxmemory", 1), ("PING",), *deletions, lift])
+    assert backup_env.server.info("stats")["evicted_keys"] != "0"
 
 
-def restore(site, *options):
-    words = ("restore", site.address, "--into", site.url, "--loss", "all", "--yes", *options)
-    answer = sturdis(*words)
-    assert answer.returncode == 0, answer.stderr
-    return answer
+def restore(backup_env, *options):
+    args = (
+        "restore",
+        backup_env.address,
+        "--into",
+        backup_env.url,
+        "--loss",
+        "all",
+        "--yes",
+        *options,
+    )
+    result = sturdis(*args)
+    assert result.returncode == 0, result.stderr
+    return result
 
 
-def await_loss(site):
-    site.catch_up()
-    wait_until(site.losses, "the loss is listed")
+def await_loss(backup_env):
+    backup_env.catch_up()
+    wait_until(backup_env.losses, "the loss is listed")
 
 
-def requeue_stalled(site):
+def requeue_stalled(backup_env):
     """Stands in for the stalled check. A worker drops a scheduler's job if the template is gone."""
-    while job := site.server.call("RPOPLPUSH", "bull:orders:active", "bull:orders:wait"):
-        site.server.call("DEL", b"bull:orders:%b:lock" % job)
+    while job := backup_env.server.call("RPOPLPUSH", "bull:orders:active", "bull:orders:wait"):
+        backup_env.server.call("DEL", b"bull:orders:%b:lock" % job)
 
 
-def has_next_job(site, scheduler):
-    due = int(float(site.server.call("ZSCORE", "bull:orders:repeat", scheduler)))
+def has_next_job(backup_env, scheduler):
+    due = int(float(backup_env.server.call("ZSCORE", "bull:orders:repeat", scheduler)))
     job = f"repeat:{scheduler}:{due}"
-    is_delayed = site.server.call("ZSCORE", "bull:orders:delayed", job) is not None
-    return is_delayed and site.server.call("HEXISTS", f"bull:orders:{job}", "data") == 1
+    is_delayed = backup_env.server.call("ZSCORE", "bull:orders:delayed", job) is not None
+    return is_delayed and backup_env.server.call("HEXISTS", f"bull:orders:{job}", "data") == 1
 
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("seed", range(3))
-def test_every_job_runs_once_after_an_eviction(site, seed):
-    app(site, "add")
-    keys = sorted(site.server.call("KEYS", "bull:*"))
+def test_every_job_runs_once_after_an_eviction(backup_env, seed):
+    app(backup_env, "add")
+    keys = sorted(backup_env.server.call("KEYS", "bull:*"))
     evicted = random.Random(seed).sample(keys, len(keys) // 3)  # noqa: S311  a seed
-    with site.backed_up():
-        evict(site, evicted)
-        runs = app(site, "work")
-        await_loss(site)
-        offered = sturdis("restore", site.address, "--into", site.url, "--dry-run", "--json")
+    with backup_env.backed_up():
+        evict(backup_env, evicted)
+        runs = app(backup_env, "work")
+        await_loss(backup_env)
+        offered = sturdis(
+            "restore", backup_env.address, "--into", backup_env.url, "--dry-run", "--json"
+        )
         assert sum(loss["certain"] for loss in json.loads(offered.stdout)["losses"]) == 1
-        restore(site)
-        requeue_stalled(site)
-        runs += app(site, "work")
-        site.catch_up()
-        assert not site.status()["problems"]
+        restore(backup_env)
+        requeue_stalled(backup_env)
+        runs += app(backup_env, "work")
+        backup_env.catch_up()
+        assert not backup_env.status()["problems"]
 
     tags = Counter(run["tag"] for run in runs if run["tag"] != "tick")
     assert tags == dict.fromkeys(ALL_JOBS, 1), evicted
     for run in (run for run in runs if run["tag"].startswith("report")):
         number = run["tag"].removeprefix("report-")
         assert run["results"] == [f"part-{number}-0", f"part-{number}-1"], evicted
-    assert has_next_job(site, "kept"), evicted
-    assert has_next_job(site, "removed"), evicted
+    assert has_next_job(backup_env, "kept"), evicted
+    assert has_next_job(backup_env, "removed"), evicted
 
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-@pytest.mark.parametrize("site", [Exports], indirect=True)
+@pytest.mark.parametrize("backup_env", [Exports], indirect=True)
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize(
     ("queue", "pattern"),
     [("parts", "part-?-?"), ("reports", "report-?"), ("reports", "report-?:dependencies")],
 )
-def test_an_export_finds_the_evicted_jobs_of_an_idle_queue(site, queue, pattern, seed):
-    app(site, "add")
-    keys = sorted(site.server.call("KEYS", f"bull:{queue}:{pattern}"))
-    chance = random.Random(seed)  # noqa: S311  a seed
-    evicted = chance.sample(keys, chance.randint(1, len(keys)))
-    server = at_address(site.url)
+def test_an_export_finds_the_evicted_jobs_of_an_idle_queue(backup_env, queue, pattern, seed):
+    app(backup_env, "add")
+    keys = sorted(backup_env.server.call("KEYS", f"bull:{queue}:{pattern}"))
+    rng = random.Random(seed)  # noqa: S311  a seed
+    evicted = rng.sample(keys, rng.randint(1, len(keys)))
+    server = at_address(backup_env.url)
     with closing(Baseline(HOUR_MS)) as baseline:
-        first = taking.take(server, site.store, HOUR_MS, baseline=baseline)
-        evict(site, evicted)
-        second = taking.take(server, site.store, HOUR_MS, baseline=baseline, previous=first)
+        first = taking.take(server, backup_env.store, HOUR_MS, baseline=baseline)
+        evict(backup_env, evicted)
+        second = taking.take(server, backup_env.store, HOUR_MS, baseline=baseline, previous=first)
     assert second.full_ms == first.time_ms, "the second export reads only changes"
     assert [(loss.kind, loss.jobs) for loss in second.losses] == [("eviction", len(evicted))]
-    restore(site)
-    site.restart(site.save())
-    tags = Counter(run["tag"] for run in app(site, "work") if run["tag"] != "tick")
+    restore(backup_env)
+    backup_env.restart(backup_env.save())
+    tags = Counter(run["tag"] for run in app(backup_env, "work") if run["tag"] != "tick")
     assert tags == dict.fromkeys(ALL_JOBS, 1), evicted
-    assert not site.status()["open_losses"]
+    assert not backup_env.status()["open_losses"]
 
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-def test_status_fails_while_a_restored_parent_can_never_run(site):
-    app(site, "add")
-    parents = site.server.call("ZRANGE", "bull:reports:waiting-children", 0, -1)
-    child = site.server.call("SRANDMEMBER", b"bull:reports:%b:dependencies" % parents[0])
-    site.server.call("DEL", child)  # before the backup begins, so nothing has it
-    with site.backed_up():
-        evict(site, [b"bull:reports:" + parent for parent in parents])
-        await_loss(site)
-        answer = restore(site)
-        assert "1 parent job" in answer.stdout + answer.stderr
-        wait_until(lambda: len(site.status()["problems"]) == 1, "only the parent is a problem")
-        assert parents[0].decode() in site.status()["problems"][0]
+def test_status_fails_while_a_restored_parent_can_never_run(backup_env):
+    app(backup_env, "add")
+    parents = backup_env.server.call("ZRANGE", "bull:reports:waiting-children", 0, -1)
+    child = backup_env.server.call("SRANDMEMBER", b"bull:reports:%b:dependencies" % parents[0])
+    backup_env.server.call("DEL", child)  # before the backup begins, so nothing has it
+    with backup_env.backed_up():
+        evict(backup_env, [b"bull:reports:" + parent for parent in parents])
+        await_loss(backup_env)
+        result = restore(backup_env)
+        assert "1 parent job" in result.stdout + result.stderr
+        wait_until(
+            lambda: len(backup_env.status()["problems"]) == 1, "only the parent is a problem"
+        )
+        assert parents[0].decode() in backup_env.status()["problems"][0]
 
         release = ("ZREM", "bull:reports:waiting-children", parents[0])
-        site.server.call_all([release, ("LPUSH", "bull:reports:wait", parents[0])])
-        assert not site.status()["problems"]
+        backup_env.server.call_all([release, ("LPUSH", "bull:reports:wait", parents[0])])
+        assert not backup_env.status()["problems"]
 
 
 @pytest.mark.slow
@@ -157,33 +170,33 @@ def test_status_fails_while_a_restored_parent_can_never_run(site):
 @pytest.mark.parametrize(
     ("options", "expected"), [((), ["held"]), (("--rerun-active",), ["first", "held"])]
 )
-def test_a_job_that_was_held_back_is_restored(site, options, expected):
+def test_a_job_that_was_held_back_is_restored(backup_env, options, expected):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(node(site, "hold"), **pipes) as holding:
+    with subprocess.Popen(node(backup_env, "hold"), **pipes) as holding:
         holding.stdout.readline()
-        with site.backed_up():
+        with backup_env.backed_up():
             holding.communicate(b"go\n")
-            site.catch_up()
-            site.server.call("FLUSHALL")
-            await_loss(site)
-            restore(site, *options)
-    assert [run["tag"] for run in app(site, "work")] == expected
+            backup_env.catch_up()
+            backup_env.server.call("FLUSHALL")
+            await_loss(backup_env)
+            restore(backup_env, *options)
+    assert [run["tag"] for run in app(backup_env, "work")] == expected
 
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-def test_a_held_job_does_not_overwrite_the_new_job_with_its_id(site):
+def test_a_held_job_does_not_overwrite_the_new_job_with_its_id(backup_env):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with site.backed_up():
-        with subprocess.Popen(node(site, "hold"), **pipes) as holding:
+    with backup_env.backed_up():
+        with subprocess.Popen(node(backup_env, "hold"), **pipes) as holding:
             holding.stdout.readline()
             holding.communicate(b"go\n")
-        site.catch_up()
-        site.server.call("FLUSHALL")
-        app(site, "add")
-        await_loss(site)
-        restore(site, "--rerun-active")
-    assert {run["tag"] for run in app(site, "work")} == ALL_JOBS | {"first", "held", "tick"}
+        backup_env.catch_up()
+        backup_env.server.call("FLUSHALL")
+        app(backup_env, "add")
+        await_loss(backup_env)
+        restore(backup_env, "--rerun-active")
+    assert {run["tag"] for run in app(backup_env, "work")} == ALL_JOBS | {"first", "held", "tick"}
 
 
 @pytest.mark.pure
@@ -200,16 +213,16 @@ def test_only_an_active_job_with_a_stored_successor_holds_one_back():
 @pytest.mark.pure
 @pytest.mark.parametrize("seed", range(50))
 def test_joining_evictions_keeps_every_loss_once(seed):
-    chance = random.Random(seed)  # noqa: S311  a seed
-    times = sorted(chance.sample(range(10 * evictions.MAX_PAUSE_MS), 12))
+    rng = random.Random(seed)  # noqa: S311  a seed
+    times = sorted(rng.sample(range(10 * evictions.MAX_PAUSE_MS), 12))
     losses = [
         Loss(
             time_ms=time_ms,
             point=str(time_ms),
-            kind=chance.choice(["eviction", "eviction", "drain"]),
-            queues=(Queue("bull", chance.choice("abc")),),
-            jobs=chance.randint(1, 9),
-            is_certain=chance.random() < 0.9,
+            kind=rng.choice(["eviction", "eviction", "drain"]),
+            queues=(Queue("bull", rng.choice("abc")),),
+            jobs=rng.randint(1, 9),
+            is_certain=rng.random() < 0.9,
             is_of_all_queues=False,
             description="",
             advice="",
@@ -219,10 +232,14 @@ def test_joining_evictions_keeps_every_loss_once(seed):
     joined = evictions.joined(losses)
     assert sum(loss.jobs for loss in joined) == sum(loss.jobs for loss in losses)
     for loss in losses:
-        (whole,) = (other for other in joined if other.has_id(loss.short_id))
-        assert set(loss.queues) <= set(whole.queues)
+        (merged,) = (other for other in joined if other.has_id(loss.short_id))
+        assert set(loss.queues) <= set(merged.queues)
         if evictions.is_eviction(loss):
-            periods = [evictions.period(one) for one in joined if evictions.is_eviction(one)]
+            periods = [
+                evictions.period(merged_loss)
+                for merged_loss in joined
+                if evictions.is_eviction(merged_loss)
+            ]
             assert sum(loss.time_ms in period for period in periods) == 1
         else:
-            assert whole is loss
+            assert merged is loss

@@ -52,8 +52,8 @@ DISASTERS = ("flush", "empty restart")
 
 TABLE = [
     *(
-        (one, source)
-        for one in (*CALLS, "deleted list", *DISASTERS)
+        (accident, source)
+        for accident in (*CALLS, "deleted list", *DISASTERS)
         for source in ("stream", "exports")
     ),
     ("empty restart", "missing"),
@@ -84,7 +84,10 @@ class Twins:
             server.call("FLUSHALL")
 
     def run(self, code, *, on_twin=False):
-        names = ", ".join(f"{one} = '{one}{self.number}'" for one in ("mails", "reports", "held"))
+        names = ", ".join(
+            f"{queue_name} = '{queue_name}{self.number}'"
+            for queue_name in ("mails", "reports", "held")
+        )
         return self._apps[on_twin](f"const {names}; {code}")
 
     def copy_to_twin(self):
@@ -111,34 +114,40 @@ def newest(tmp_path_factory):
 
 def content(server, path):
     """Return what an application can tell of each queue. Jobs are known by their data."""
-    with Link(Address(LOOPBACK, server.port)) as link:
-        export_run.export(link, path)
+    with Link(Address(LOOPBACK, server.port)) as conn:
+        export_run.export(conn, path)
     lines = [json.loads(line) for line in path.read_text().splitlines()[1:-1]]
-    jobs = {f"bull:{one['queue']}:{one['id']}": one for one in lines if "state" in one}
+    jobs = {f"bull:{line['queue']}:{line['id']}": line for line in lines if "state" in line}
 
     def name(key):
         return jobs[key]["fields"]["data"] if key in jobs else f"no job {key}"
 
-    found = []
+    entries = []
     for key, job in jobs.items():
-        kept = {one: job["fields"].get(one) for one in ("name", "returnvalue", "failedReason")}
+        kept = {
+            field: job["fields"].get(field) for field in ("name", "returnvalue", "failedReason")
+        }
         family = sorted(map(name, job.get("dependencies", ()))), job["fields"].get("parentKey")
         due = job["place"] if job["state"] == "delayed" else None
-        found.append((job["queue"], name(key), job["state"], due, kept, job.get("logs"), family))
+        entries.append((job["queue"], name(key), job["state"], due, kept, job.get("logs"), family))
     for line in lines:
         base = f"bull:{line['queue']}"
         if line.get("kind") == "queue":
-            listed = (server.call("LRANGE", f"{base}:{one}", 0, -1) for one in ("wait", "paused"))
-            ids = [job.decode() for some in listed for job in some if not job.startswith(b"0:")]
+            listed = (
+                server.call("LRANGE", f"{base}:{state}", 0, -1) for state in ("wait", "paused")
+            )
+            ids = [
+                job.decode() for members in listed for job in members if not job.startswith(b"0:")
+            ]
             ids += map(bytes.decode, server.call("ZRANGE", f"{base}:prioritized", 0, -1))
             # A job that was added again stands for the lost one, at the end of the line.
-            order = [one for job in ids if "again" not in (one := name(f"{base}:{job}"))]
-            found.append((base, line["settings"], line["is_paused"], len(ids), order))
+            order = [job_name for job in ids if "again" not in (job_name := name(f"{base}:{job}"))]
+            entries.append((base, line["settings"], line["is_paused"], len(ids), order))
         elif line.get("kind") == "scheduler":
-            found.append((base, line["id"], line["next"], sorted(line["fields"].items())))
+            entries.append((base, line["id"], line["next"], sorted(line["fields"].items())))
         elif line.get("kind") == "key":
-            found.append((base, line["key"], name(f"{base}:{line['values'][0]}")))
-    return sorted(json.dumps(one, sort_keys=True) for one in found)
+            entries.append((base, line["key"], name(f"{base}:{line['values'][0]}")))
+    return sorted(json.dumps(entry, sort_keys=True) for entry in entries)
 
 
 class Backup:
@@ -158,8 +167,8 @@ class Backup:
         return str(now)
 
     def restore(self, *options, status=0):
-        words = ("restore", str(self.store), "--into", self._twins.url, "--yes", "--no-pause")
-        return succeed(*words, *options, status=status)
+        args = ("restore", str(self.store), "--into", self._twins.url, "--yes", "--no-pause")
+        return succeed(*args, *options, status=status)
 
 
 @contextmanager
@@ -173,10 +182,10 @@ def backed_up(twins, folder, source):
         yield Backup(twins, store, archiver)
 
 
-def succeed(*words, status=0):
-    answer = sturdis(*words)
-    assert answer.returncode == status, answer.stdout + answer.stderr
-    return answer
+def succeed(*args, status=0):
+    result = sturdis(*args)
+    assert result.returncode == status, result.stdout + result.stderr
+    return result
 
 
 @pytest.mark.slow
@@ -283,7 +292,7 @@ def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, 
 @each_store
 def test_restores_queues_of_the_last_flush_once_and_no_others(newest, tmp_path, source):
     newest.begin()
-    mails, reports = (f"bull:{one}{newest.number}" for one in ("mails", "reports"))
+    mails, reports = (f"bull:{queue_name}{newest.number}" for queue_name in ("mails", "reports"))
     newest.run(adding(*range(20)))
     with backed_up(newest, tmp_path, source) as backup:
         backup.catch_up()
@@ -292,10 +301,10 @@ def test_restores_queues_of_the_last_flush_once_and_no_others(newest, tmp_path, 
         backup.catch_up()
         newest.live.call("FLUSHALL")
         newest.run(adding(23))
-        done = json.loads(backup.restore("--all-queues", "--json").stdout)
+        result = json.loads(backup.restore("--all-queues", "--json").stdout)
         assert (waiting(newest.live, mails), waiting(newest.live, reports)) == ([21, 23], [22])
         assert json.loads(backup.restore("--all-queues", "--json").stdout)["jobs"] == 0
-        (earlier,) = done["other_accidents"]
+        (earlier,) = result["other_accidents"]
         backup.restore("--all-queues", "--to", earlier["to"], "--only")
     assert sorted(waiting(newest.live, mails)) == [*range(20), 21, 23]
 
@@ -326,7 +335,7 @@ def test_reports_parent_whose_active_child_is_restored_as_failed(
     newest, tmp_path, source, cure, state
 ):
     newest.begin()
-    mails, reports = (f"{one}{newest.number}" for one in ("mails", "reports"))
+    mails, reports = (f"{queue_name}{newest.number}" for queue_name in ("mails", "reports"))
     newest.run(
         "await queue(mails).getJobCounts();"  # unlike a FlowProducer, a Queue records its release
         "const children = [{ name: 'job', queueName: mails, opts: { jobId: 'kid' } }];"
@@ -337,11 +346,11 @@ def test_reports_parent_whose_active_child_is_restored_as_failed(
     with backed_up(newest, tmp_path, source) as backup:
         backup.catch_up()
         newest.live.call("FLUSHALL")
-        done = backup.restore("--all-queues")
+        result = backup.restore("--all-queues")
     retry = f"sturdis queues retry {newest.url} bull:{mails} kid"
-    for said in (done.stderr, done.stdout):
-        assert f"1 parent (bull:{reports}:top)" in said
-        assert retry in said
+    for output in (result.stderr, result.stdout):
+        assert f"1 parent (bull:{reports}:top)" in output
+        assert retry in output
     assert "flow.child_failed" in succeed("queues", "check", newest.url, "--json", status=1).stdout
     if cure == "retry":
         succeed(*shlex.split(retry)[1:], "--yes")
@@ -377,8 +386,8 @@ def test_each_choice_among_several_accidents_in_exports_runs_as_printed(newest, 
         backup.catch_up()
         newest.run("await queue(mails).drain();")
         backup.catch_up()
-        refused = backup.restore(*mails, "--to", "before:drain", "--only", status=19).stderr
-        second, first = map(str.split, re.findall(r"--to \S+ --only$", refused, re.MULTILINE))
+        stderr = backup.restore(*mails, "--to", "before:drain", "--only", status=19).stderr
+        second, first = map(str.split, re.findall(r"--to \S+ --only$", stderr, re.MULTILINE))
         backup.restore(*mails, *first)
         assert waiting(newest.live, f"bull:{mails[1]}") == [1, 2]
         backup.restore(*mails, *second)

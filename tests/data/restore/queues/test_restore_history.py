@@ -40,8 +40,8 @@ class Application:
 
     def emit(self, *unit):
         self.clock += 10_000
-        words = [[str(word).encode() for word in command] for command in unit]
-        writes = [(0, command[0], command) for command in words]
+        encoded = [[str(word).encode() for word in command] for command in unit]
+        writes = [(0, command[0], command) for command in encoded]
         self.units.append(Unit("ab" * 20, len(self.units), self.clock, writes))
 
     def event(self, name, job=("",)):
@@ -125,14 +125,14 @@ class Application:
 def follow(stream, policy):
     history, detector = History(undo_removals=policy.removed), Detector([BASE.encode()])
     for unit in stream:
-        writes = detector.by_queue(unit).get((0, BASE.encode()), [])
-        match detector.deletions(unit):
+        writes = detector.group_by_queue(unit).get((0, BASE.encode()), [])
+        match detector.find_deletions(unit):
             case [deletion]:
-                history.delete(deletion.kind, writes, unit.time_ms)
+                history.apply_deletion(deletion.kind, writes, unit.time_ms)
             case []:
                 history.write(writes)
     lost = LostJobs(Queue("bull", "mails"), history, policy)
-    return history, [line for line in lost.lines(None, "name") if isinstance(line, JobLine)]
+    return history, [line for line in lost.iter_lines(None, "name") if isinstance(line, JobLine)]
 
 
 @pytest.mark.slow
@@ -145,10 +145,10 @@ def test_restores_exactly_the_lost_jobs_in_their_last_state(first_seed):
         for step in app.random.choices([*weights], [*weights.values()], k=120):
             getattr(app, step)()
         history, lines = follow(app.units, Policy())
-        found = sorted((int(line.fields["data"]), line.state) for line in lines)
-        assert found == sorted((job[1], state) for job, state in app.lost.items()), seed
+        actual = sorted((int(line.fields["data"]), line.state) for line in lines)
+        assert actual == sorted((job[1], state) for job, state in app.lost.items()), seed
         assert len({line.id for line in lines}) == len(lines), seed
-        removed = {int(one.job.timestamp) for one in history.losses if one.fate == "removed"}
+        removed = {int(loss.job.timestamp) for loss in history.losses if loss.fate == "removed"}
         assert removed == app.removed, seed
         kinds = [event.kind for event in deletions.events(app.units, Detector())]
         assert [kind for kind in kinds if kind != "remove"] == app.accidents, seed
@@ -170,9 +170,9 @@ def test_unit_offsets_are_valid_restore_points():
     stream = [("PING",), ("SET", "a", value), ("MULTI",), ("SELECT", 1), ("DEL", "a"), ("EXEC",)]
     body = select + b"".join(map(packed, stream))
     head = SegmentHead(1, "ab", 500, 500 + len(body) - len(select), 1, 0, "", len(body))
-    found = [(unit.offset, unit.writes[0][:2]) for unit in units(Segment(head, body, ""))]
-    writes = [one for one in commands(body) if one.name in (b"SET", b"DEL")]
-    assert found == [(500 + one.start - len(select), (one.db, one.name)) for one in writes]
+    actual = [(unit.offset, unit.writes[0][:2]) for unit in units(Segment(head, body, ""))]
+    writes = [write for write in commands(body) if write.name in (b"SET", b"DEL")]
+    assert actual == [(500 + write.start - len(select), (write.db, write.name)) for write in writes]
 
 
 @pytest.mark.parametrize(
@@ -192,5 +192,5 @@ def test_unit_offsets_are_valid_restore_points():
     ],
 )
 def test_matches_jobs_by_key_or_member_and_never_by_value(command, names_it):
-    found = StreamCommand(0, 0, tuple(command.encode().split()))
-    assert found.names_job(b"25", b"mails") is names_it
+    parsed = StreamCommand(0, 0, tuple(command.encode().split()))
+    assert parsed.references_job(b"25", b"mails") is names_it

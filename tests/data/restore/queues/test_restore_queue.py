@@ -42,9 +42,9 @@ class Site:
         return json.loads(self._node.stdout.readline())
 
     def restore(self, *options, queue="mails"):
-        answer = self.try_restore("--queue", queue, "--json", *options)
-        assert answer.returncode == 0, answer.stderr
-        return json.loads(answer.stdout)
+        result = self.try_restore("--queue", queue, "--json", *options)
+        assert result.returncode == 0, result.stderr
+        return json.loads(result.stdout)
 
     def try_restore(self, *options):
         return sturdis("restore", self.store, "--into", self.url, "--yes", *options)
@@ -59,8 +59,8 @@ class Site:
     def content(self, name="mails"):
         """Return the jobs, schedulers and settings of a queue, with the order of its list."""
         path = self._folder / "content.jsonl"
-        with Link(Address(LOOPBACK, self.server.port)) as link:
-            export_run.export(link, path, [Queue("bull", name)])
+        with Link(Address(LOOPBACK, self.server.port)) as conn:
+            export_run.export(conn, path, [Queue("bull", name)])
         lines = [json.loads(line) for line in path.read_text().splitlines()[1:-1]]
         path.unlink()
         for line in lines:
@@ -85,194 +85,208 @@ def site_of(folder, package="bullmq"):
 
 
 @pytest.fixture
-def site(tmp_path):
-    with site_of(tmp_path) as found:
-        yield found
+def backup_env(tmp_path):
+    with site_of(tmp_path) as env:
+        yield env
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", PACKAGES)
 def test_each_accident_is_found_by_its_effects_and_undone(tmp_path, package):
-    with site_of(tmp_path, package) as site:
-        site.app("await fill('mails'); await fill('other')")
+    with site_of(tmp_path, package) as backup_env:
+        backup_env.app("await fill('mails'); await fill('other')")
         accidents = {
             "obliterate": "await queue('mails').obliterate({ count: 3 })",
             "drain": "await (isBull ? queue('mails').empty() : queue('mails').drain(true))",
             "clean": "await queue('mails').clean(0, ...(isBull ? ['wait'] : [0, 'wait']))",
         }
-        before, other = site.content(), site.content("other")
+        before, other = backup_env.content(), backup_env.content("other")
         for kind, call in accidents.items():
-            site.app(call)
-            assert site.restore("--to", f"before:{kind}")["jobs"]
-            assert site.content() == before, kind
-        assert site.content("other") == other
-        site.server.call("FLUSHDB")
-        site.restore("--to", "before:flushdb", "--queue", "other")
-        assert (site.content(), site.content("other")) == (before, other)
-        wait_until_stored(site.server)
-        listed = sturdis("archive", "log", site.store, "--accidents", "--json").stdout.splitlines()
+            backup_env.app(call)
+            assert backup_env.restore("--to", f"before:{kind}")["jobs"]
+            assert backup_env.content() == before, kind
+        assert backup_env.content("other") == other
+        backup_env.server.call("FLUSHDB")
+        backup_env.restore("--to", "before:flushdb", "--queue", "other")
+        assert (backup_env.content(), backup_env.content("other")) == (before, other)
+        wait_until_stored(backup_env.server)
+        listed = sturdis(
+            "archive", "log", backup_env.store, "--accidents", "--json"
+        ).stdout.splitlines()
         assert [json.loads(line)["accident"] for line in listed] == [*accidents, "flushdb"]
 
 
 @pytest.mark.slow
-def test_undoes_obliterate_under_load_without_loss_or_duplicates(site):
+def test_undoes_obliterate_under_load_without_loss_or_duplicates(backup_env):
     names = ("mails", "images", "reports")
-    site.app("produce('mails', 30); work('mails', 120)")
-    site.app(f"for (const one of {[*names[1:]]}) {{ produce(one, 100); work(one) }}")
-    site.app("await schedule('mails', 500)")
-    wait_until(lambda: site.server.call("LLEN", "bull:mails:wait") > 40, "mails has a backlog")
-    since = site.now()
-    site.app(
+    backup_env.app("produce('mails', 30); work('mails', 120)")
+    backup_env.app(f"for (const one of {[*names[1:]]}) {{ produce(one, 100); work(one) }}")
+    backup_env.app("await schedule('mails', 500)")
+    wait_until(
+        lambda: backup_env.server.call("LLEN", "bull:mails:wait") > 40, "mails has a backlog"
+    )
+    since = backup_env.now()
+    backup_env.app(
         "await addFlow('mails'); await (await add('mails', { delay: 2000 })).log('late');"
         "await add('mails', { jobId: 'order-7' });"
         "await queue('mails').obliterate({ force: true, count: 10 });"
         "await add('mails', { jobId: 'order-7', removeOnComplete: true })"
     )
-    plan = site.restore("--to", since, "--dry-run")
-    assert [one["accident"] for one in plan["accidents"]] == ["obliterate"]
-    assert [one["id"] for one in plan["reused"]] == ["order-7"]
-    first = site.restore("--to", "before:obliterate")
-    second = site.restore("--to", since, "--new-ids")
+    plan = backup_env.restore("--to", since, "--dry-run")
+    assert [deletion["accident"] for deletion in plan["accidents"]] == ["obliterate"]
+    assert [job["id"] for job in plan["reused"]] == ["order-7"]
+    first = backup_env.restore("--to", "before:obliterate")
+    second = backup_env.restore("--to", since, "--new-ids")
     assert (first["schedulers"], second["schedulers"], second["conflicts"]) == (1, 0, [])
-    site.app("await stopProducing(); for (let n = 0; n < 4; n++) work('mails')")
+    backup_env.app("await stopProducing(); for (let n = 0; n < 4; n++) work('mails')")
 
     def has_run_all():
-        ledger = site.app("return ledger")
-        return all({*ledger["added"][one]} <= {*ledger["ran"][one]} for one in names)
+        ledger = backup_env.app("return ledger")
+        return all({*ledger["added"][name]} <= {*ledger["ran"][name]} for name in names)
 
     wait_until(has_run_all, "every acknowledged job has run")
-    ticks = site.server.call("ZSCORE", "bull:mails:repeat", "tick")
-    wait_until(lambda: site.server.call("ZSCORE", "bull:mails:repeat", "tick") != ticks, "it ticks")
-    assert site.restore("--to", since, "--new-ids")["jobs"] == 0
-    ran = site.app("return ledger.ran")
-    runs = Counter(job for one in names for job in ran[one] if isinstance(job, int))  # no ticks
+    ticks = backup_env.server.call("ZSCORE", "bull:mails:repeat", "tick")
+    wait_until(
+        lambda: backup_env.server.call("ZSCORE", "bull:mails:repeat", "tick") != ticks, "it ticks"
+    )
+    assert backup_env.restore("--to", since, "--new-ids")["jobs"] == 0
+    runs_by_queue = backup_env.app("return ledger.ran")
+    runs = Counter(
+        job for name in names for job in runs_by_queue[name] if isinstance(job, int)
+    )  # no ticks
     assert max(runs.values()) == 1
-    wait_until_stored(site.server)
-    lines = sturdis("archive", "log", site.store).stdout.splitlines()
+    wait_until_stored(backup_env.server)
+    lines = sturdis("archive", "log", backup_env.store).stdout.splitlines()
     assert [line for line in lines if "paused" in line and "bull:mails" not in line] == []
     assert sum("obliterate of bull:mails" in line for line in lines) == 1
     assert not any("bull:mails:delay " in line for line in lines)  # one of its commands
 
 
-def test_undoes_flush_under_load_without_loss_or_duplicates(site):
+def test_undoes_flush_under_load_without_loss_or_duplicates(backup_env):
     names = [*"abcde"]
-    site.app(f"for (const one of {names}) {{ produce(one); work(one, 100) }}")
-    lists = [("LLEN", f"bull:{one}:wait") for one in names]
-    wait_until(lambda: min(site.server.call_all(lists)) > 9, "every queue has a backlog")
-    site.server.call("FLUSHALL")
-    answer = site.try_restore("--all-queues")
-    assert answer.returncode == 0, answer.stderr
-    site.app(f"await stopProducing(); for (const one of {names}) work(one)")
+    backup_env.app(f"for (const one of {names}) {{ produce(one); work(one, 100) }}")
+    lists = [("LLEN", f"bull:{name}:wait") for name in names]
+    wait_until(lambda: min(backup_env.server.call_all(lists)) > 9, "every queue has a backlog")
+    backup_env.server.call("FLUSHALL")
+    result = backup_env.try_restore("--all-queues")
+    assert result.returncode == 0, result.stderr
+    backup_env.app(f"await stopProducing(); for (const one of {names}) work(one)")
 
     def has_run_all():
-        ledger = site.app("return ledger")
-        return all({*ledger["added"][one]} <= {*ledger["ran"][one]} for one in names)
+        ledger = backup_env.app("return ledger")
+        return all({*ledger["added"][name]} <= {*ledger["ran"][name]} for name in names)
 
     wait_until(has_run_all, "every acknowledged job has run")
-    ran = site.app("return ledger.ran")
-    assert max(Counter(job for one in names for job in ran[one]).values()) == 1
+    runs_by_queue = backup_env.app("return ledger.ran")
+    assert max(Counter(job for name in names for job in runs_by_queue[name]).values()) == 1
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", ["*", "wait", "[0-9]*", "[cd][oe][ml]*ed"])
-def test_restores_manually_deleted_keys(site, keys):
-    site.app("await fill('mails')")
-    before = site.content()
-    for key in sorted(site.server.call("KEYS", f"bull:mails:{keys}"), reverse=True):
-        site.server.call("DEL", key)
-    assert site.restore()["accidents"][0]["accident"] == "del"
-    assert site.content() == before
+def test_restores_manually_deleted_keys(backup_env, keys):
+    backup_env.app("await fill('mails')")
+    before = backup_env.content()
+    for key in sorted(backup_env.server.call("KEYS", f"bull:mails:{keys}"), reverse=True):
+        backup_env.server.call("DEL", key)
+    assert backup_env.restore()["accidents"][0]["accident"] == "del"
+    assert backup_env.content() == before
 
 
 @pytest.mark.slow
-def test_jobs_that_a_restore_has_merged_into_the_list_are_followed(site):
-    site.app("for (let n = 0; n < 70; n++) await add('mails')")
-    since = site.now()
-    site.app("await queue('mails').drain(); await add('mails')")
-    assert site.restore()["jobs"] == 70
-    assert site.restore("--dry-run")["back_already"] == 70
-    before = site.content()
-    site.app("await queue('mails').drain()")
-    assert site.restore("--to", since)["jobs"] == 71
-    assert site.content() == before
+def test_jobs_that_a_restore_has_merged_into_the_list_are_followed(backup_env):
+    backup_env.app("for (let n = 0; n < 70; n++) await add('mails')")
+    since = backup_env.now()
+    backup_env.app("await queue('mails').drain(); await add('mails')")
+    assert backup_env.restore()["jobs"] == 70
+    assert backup_env.restore("--dry-run")["back_already"] == 70
+    before = backup_env.content()
+    backup_env.app("await queue('mails').drain()")
+    assert backup_env.restore("--to", since)["jobs"] == 71
+    assert backup_env.content() == before
 
 
 @pytest.mark.slow
-def test_removed_jobs_are_listed_and_return_only_on_request(site):
-    since = site.now()
-    site.app("await (await add('mails')).remove(); await schedule('mails', 3600000)")
-    site.app("await queue('mails').removeJobScheduler('tick'); await fill('mails')")
-    before = site.content()
-    site.app("await queue('mails').drain()")
-    answer = site.try_restore("--queue", "mails", "--to", since)
-    assert "Skipping 1 job (ID 1) that the application removed" in answer.stderr
-    assert site.content() == before
-    assert site.restore("--to", since, "--include-removed")["counts"] == {"waiting": 1}
+def test_removed_jobs_are_listed_and_return_only_on_request(backup_env):
+    since = backup_env.now()
+    backup_env.app("await (await add('mails')).remove(); await schedule('mails', 3600000)")
+    backup_env.app("await queue('mails').removeJobScheduler('tick'); await fill('mails')")
+    before = backup_env.content()
+    backup_env.app("await queue('mails').drain()")
+    result = backup_env.try_restore("--queue", "mails", "--to", since)
+    assert "Skipping 1 job (ID 1) that the application removed" in result.stderr
+    assert backup_env.content() == before
+    assert backup_env.restore("--to", since, "--include-removed")["counts"] == {"waiting": 1}
 
 
 @pytest.mark.slow
-def test_readded_deduplicated_job_is_restored_only_on_request(site):
+def test_readded_deduplicated_job_is_restored_only_on_request(backup_env):
     add = "await add('mails', { deduplication: { id: '%s' } });"
-    site.app(add % "again" + add % "once" + "await queue('mails').drain();" + add % "again")
+    backup_env.app(add % "again" + add % "once" + "await queue('mails').drain();" + add % "again")
     for restored in (1, 0):
-        done = site.restore()
-        assert (done["jobs"], [one["id"] for one in done["reused"]]) == (restored, ["1"])
-    assert sorted(site.content()[1]) == [b"2", b"3"]
-    assert site.restore("--new-ids")["jobs"] == 1
+        summary = backup_env.restore()
+        assert (summary["jobs"], [job["id"] for job in summary["reused"]]) == (restored, ["1"])
+    assert sorted(backup_env.content()[1]) == [b"2", b"3"]
+    assert backup_env.restore("--new-ids")["jobs"] == 1
 
 
 @pytest.mark.slow
 def test_a_deletion_that_the_archive_may_have_missed_is_unknown(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     with start_server(tmp_path / "live", *SETTINGS) as server:
-        site, undo = Site(server, store, None, tmp_path), ("--queue", "mails", "--to", "1h ago")
+        backup_env, undo = (
+            Site(server, store, None, tmp_path),
+            ("--queue", "mails", "--to", "1h ago"),
+        )
         server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
         with archiving(server, store) as archiver:
             archiver.next(Followed)
-            assert "Nothing was deleted" in site.try_restore(*undo).stdout
-        after_end = site.try_restore(*undo)
+            assert "Nothing was deleted" in backup_env.try_restore(*undo).stdout
+        after_end = backup_env.try_restore(*undo)
         server.call("DEBUG", "CHANGE-REPL-ID")
         with archiving(server, store, known=True) as archiver:
             archiver.next(Followed)
-            in_gap = site.try_restore(*undo)
-    for answer, why in ((after_end, "the backup ends at"), (in_gap, "nothing was backed up")):
-        assert (answer.returncode, answer.stdout) == (19, "")
-        assert "cannot tell whether anything was deleted" in answer.stderr
-        assert why in answer.stderr
+            in_gap = backup_env.try_restore(*undo)
+    for result, why in ((after_end, "the backup ends at"), (in_gap, "nothing was backed up")):
+        assert (result.returncode, result.stdout) == (19, "")
+        assert "cannot tell whether anything was deleted" in result.stderr
+        assert why in result.stderr
 
 
 @pytest.mark.slow
-def test_a_parent_in_another_queue_waits_for_its_children_again(site):
-    site.app("await add('mails'); await addFlow('reports', 'mails')")
-    before = site.content("reports"), site.content()
-    site.app("await queue('mails').drain()")
-    site.restore("--to", "before:drain")
-    assert (site.content("reports"), site.content()) == before
+def test_a_parent_in_another_queue_waits_for_its_children_again(backup_env):
+    backup_env.app("await add('mails'); await addFlow('reports', 'mails')")
+    before = backup_env.content("reports"), backup_env.content()
+    backup_env.app("await queue('mails').drain()")
+    backup_env.restore("--to", "before:drain")
+    assert (backup_env.content("reports"), backup_env.content()) == before
 
 
 @pytest.mark.slow
-def test_restores_active_job_as_failed_and_keeps_the_pause(site):
-    site.app("await add('mails'); await add('mails')")
-    site.app("await new library.Worker('mails', null, { connection }).getNextJob('token')")
-    site.app("await queue('mails').pause(); await queue('mails').obliterate({ force: true })")
-    assert site.restore("--rerun-active", "--dry-run")["counts"] == {"active": 1, "waiting": 1}
-    assert site.restore()["counts"] == {"failed": 1, "waiting": 1}
-    assert site.app("return queue('mails').isPaused()")
-    assert "outcome is unknown" in site.app(
+def test_restores_active_job_as_failed_and_keeps_the_pause(backup_env):
+    backup_env.app("await add('mails'); await add('mails')")
+    backup_env.app("await new library.Worker('mails', null, { connection }).getNextJob('token')")
+    backup_env.app("await queue('mails').pause(); await queue('mails').obliterate({ force: true })")
+    assert backup_env.restore("--rerun-active", "--dry-run")["counts"] == {
+        "active": 1,
+        "waiting": 1,
+    }
+    assert backup_env.restore()["counts"] == {"failed": 1, "waiting": 1}
+    assert backup_env.app("return queue('mails').isPaused()")
+    assert "outcome is unknown" in backup_env.app(
         "return (await queue('mails').getJob('1')).failedReason"
     )
 
 
 @pytest.mark.slow
-def test_ambiguous_accidents_are_listed_and_none_is_chosen(site):
-    site.app("await add('mails')")
-    site.server.call("FLUSHALL")
-    site.server.call_all([("SELECT", 1), ("SET", "cache", 1), ("FLUSHDB",)] * 2)
-    wait_until_stored(site.server)
-    whole = sturdis("restore", site.store, "--to", "before:flushall", "--dry-run").stdout
-    assert "QUEUE WAITING bull:mails 1 " in " ".join(whole.split())
-    answer = sturdis("restore", site.store, "--to", "before:flushdb", "--dry-run")
-    assert (answer.returncode, answer.stderr.count("FLUSHDB of database 1")) == (2, 2)
+def test_ambiguous_accidents_are_listed_and_none_is_chosen(backup_env):
+    backup_env.app("await add('mails')")
+    backup_env.server.call("FLUSHALL")
+    backup_env.server.call_all([("SELECT", 1), ("SET", "cache", 1), ("FLUSHDB",)] * 2)
+    wait_until_stored(backup_env.server)
+    full_plan = sturdis("restore", backup_env.store, "--to", "before:flushall", "--dry-run").stdout
+    assert "QUEUE WAITING bull:mails 1 " in " ".join(full_plan.split())
+    result = sturdis("restore", backup_env.store, "--to", "before:flushdb", "--dry-run")
+    assert (result.returncode, result.stderr.count("FLUSHDB of database 1")) == (2, 2)
 
 
 def test_restore_points_to_a_much_larger_earlier_chain(tmp_path):
@@ -283,9 +297,9 @@ def test_restore_points_to_a_much_larger_earlier_chain(tmp_path):
             with archiving(server, store, known=is_known) as archiver:
                 archiver.next(Followed)
             server.call_all([("FLUSHALL",), ("DEBUG", "CHANGE-REPL-ID")])  # as an empty restart
-    answer = sturdis("restore", str(store), "--dry-run", "--json")
-    position = json.loads(answer.stdout)["earlier"]["position"]
-    assert f"--to {position}" in answer.stderr
+    result = sturdis("restore", str(store), "--dry-run", "--json")
+    position = json.loads(result.stdout)["earlier"]["position"]
+    assert f"--to {position}" in result.stderr
     earlier = sturdis("restore", str(store), "--dry-run", "--json", "--to", position)
     assert (json.loads(earlier.stdout)["keys"], earlier.stderr) == (50, "")
 
@@ -314,33 +328,33 @@ def test_job_restored_and_run_during_a_gap_is_not_restored_again(tmp_path):
             take = ("RPOPLPUSH", "bull:mails:wait", "bull:mails:active")
             finish = ("LREM", "bull:mails:active", -1, 1), ("DEL", "bull:mails:1")
             server.call_all([take, ("MULTI",), *finish, ("EXEC",)])
-            answer = sturdis("restore", str(store), url, "--queue", "mails", "--yes")
-        assert "Gap in the backup: " in answer.stderr
+            result = sturdis("restore", str(store), url, "--queue", "mails", "--yes")
+        assert "Gap in the backup: " in result.stderr
         assert server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"2",)
 
 
 @pytest.mark.slow
-def test_a_queue_is_found_in_its_database_under_its_prefix(site):
+def test_a_queue_is_found_in_its_database_under_its_prefix(backup_env):
     options = "{ connection: { ...connection, db }, prefix: '{app}' }"
-    site.app(
+    backup_env.app(
         f"for (const db of [1, 2]) {{ const one = new library.Queue('mails', {options});"
         "await one.add('job', { db }); await one.drain() }"
     )
-    wait_until_stored(site.server)
-    words = ("restore", site.store, "--queue", "{app}:mails", "--json")
-    alone = json.loads(sturdis(*words, "--to", "1h ago", "--dry-run").stdout)
-    assert (alone["target"], [one["db"] for one in alone["queues"]]) == (None, [1, 2])
-    assert sturdis(*words, "--to", "before:drain", f"{site.url}/2", "-y").returncode == 0
+    wait_until_stored(backup_env.server)
+    args = ("restore", backup_env.store, "--queue", "{app}:mails", "--json")
+    alone = json.loads(sturdis(*args, "--to", "1h ago", "--dry-run").stdout)
+    assert (alone["target"], [queue["db"] for queue in alone["queues"]]) == (None, [1, 2])
+    assert sturdis(*args, "--to", "before:drain", f"{backup_env.url}/2", "-y").returncode == 0
     lengths = [(("SELECT", db), ("LLEN", "{app}:mails:wait")) for db in (1, 2)]
-    assert [site.server.call_all(one)[1] for one in lengths] == [0, 1]
+    assert [backup_env.server.call_all(commands)[1] for commands in lengths] == [0, 1]
 
 
 @pytest.mark.slow
-def test_old_damage_does_not_end_the_search_for_an_accident(site):
+def test_old_damage_does_not_end_the_search_for_an_accident(backup_env):
     for code in ("await add('mails')", "await queue('mails').drain()", "await add('mails')"):
-        site.app(code)
-        wait_until_stored(site.server)
-    store = open_store(site.store)
+        backup_env.app(code)
+        wait_until_stored(backup_env.server)
+    store = open_store(backup_env.store)
     (chain,) = segments.chains(store)
     skipped, damaged = [], SegmentObject(Place(0, 0, 0))  # listed, and gone
     read = segments.read_intact(

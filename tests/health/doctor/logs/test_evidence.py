@@ -60,13 +60,13 @@ NOT_OVER = {
 @pytest.mark.parametrize("case", OVER)
 def test_error_is_over_with_evidence(case):
     (finding,) = found(*OVER[case])
-    assert (finding.is_over, finding.is_wrong_now) == (True, False)
+    assert (finding.is_over, finding.is_active_problem) == (True, False)
 
 
 @pytest.mark.parametrize("case", NOT_OVER)
 def test_error_stays_current_without_evidence(case):
     (finding,) = found(*NOT_OVER[case])
-    assert finding.is_wrong_now
+    assert finding.is_active_problem
 
 
 def test_past_error_ranks_last_and_explains_nothing():

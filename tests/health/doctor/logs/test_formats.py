@@ -99,19 +99,23 @@ EXPORTS = {
     "csv": as_csv,
     "spreadsheet": lambda entries: "\ufeffLogs\n\n" + as_csv(entries, ";"),
     "array": lambda entries: json.dumps(
-        [{"textPayload": text, "timestamp": iso(at)} for at, text in entries], indent=2
+        [{"textPayload": text, "timestamp": iso(second)} for second, text in entries], indent=2
     ),
     "pasted": lambda entries: f"```json\n{EXPORTS['array'](entries)}\n```",
     "wrapped": lambda entries: json.dumps(
-        {"events": [{"message": text, "timestamp": (START + at) * 1000} for at, text in entries]}
+        {
+            "events": [
+                {"message": text, "timestamp": (START + second) * 1000} for second, text in entries
+            ]
+        }
     ),
     "pairs": lambda entries: json.dumps(
-        {"result": [{"values": [[f"{START + at}000000000", text] for at, text in entries]}]}
+        {"result": [{"values": [[f"{START + second}000000000", text] for second, text in entries]}]}
     ),
     "lines": lambda entries: "\n".join(
-        json.dumps({"log": text, "time": iso(at)}) for at, text in entries
+        json.dumps({"log": text, "time": iso(second)}) for second, text in entries
     ),
-    "text": lambda entries: "\n".join(f"{iso(at)} {text}" for at, text in entries),
+    "text": lambda entries: "\n".join(f"{iso(second)} {text}" for second, text in entries),
 }
 
 
@@ -141,9 +145,9 @@ def test_truncated_export_is_undetermined():
 def test_command_reads_several_logs(tmp_path):
     for name, content in {"a.log": LOG, "b.log": b"", "c.log": LOG + b"Error: no stock"}.items():
         (tmp_path / name).write_bytes(content)
-    printed = sturdis(
+    process = sturdis(
         "doctor", "--logs=a.log", "--logs=b.log", "--logs=c.log", "--json", cwd=tmp_path
     )
-    result = json.loads(printed.stdout)
+    result = json.loads(process.stdout)
     assert "6,000 times, first in line 2 of a.log" in result["findings"][0]["seen"]
     assert result["other_errors"][0]["first"] == "line 6001 of c.log"

@@ -188,7 +188,7 @@ def test_unknown_redis_errors_are_undetermined():
 def test_finds_errors_across_block_boundaries(offset, gap, size):
     error = "Error: read ECONNRESET\n    at Socket (/node_modules/ioredis/built/Redis.js:1:1)\n"
     log = ("x" * offset + gap + error + "y\n" * 9000).encode()
-    result = scan(log[at : at + size] for at in range(0, len(log), size))
+    result = scan(log[start : start + size] for start in range(0, len(log), size))
     tally = result.certain["reset"]
     assert (tally.count, tally.first.number) == (1, 1 + (gap == "\n"))
     assert result.lines == log.count(b"\n")

@@ -73,40 +73,44 @@ def test_diagnoses_node_mistakes_and_the_fixes_work(tmp_path):
 
 
 def test_recognizes_redis_py_errors(tmp_path):
-    def logged(port: int, *command, **options) -> list[str]:
+    def diagnose_command(port: int, *command, **options) -> list[str]:
         with (
             redis.Redis(LOOPBACK, port, retry=None, **options) as client,
-            pytest.raises(redis.RedisError) as caught,
+            pytest.raises(redis.RedisError) as exc_info,
         ):
             client.execute_command(*command)
-        return ids("".join(traceback.format_exception(caught.value)))[:1]
+        return ids("".join(traceback.format_exception(exc_info.value)))[:1]
 
     closed = ports.free_port()
-    assert logged(closed, "PING") == ["loopback"]
+    assert diagnose_command(closed, "PING") == ["loopback"]
     with start_server(tmp_path) as server:
         port = server.port
-        assert logged(port, "PING", username="nobody", password="wrong") == ["wrong_password"]
-        assert logged(port, "BLPOP", "list", 0, socket_timeout=0.2) == ["socket_timeout"]
-        assert logged(port, "EVALSHA", "0" * 40, 0) == ["no_script"]
-        assert logged(port, "CLUSTER", "SLOTS") == ["not_a_cluster"]
-        assert logged(port, "EVAL", "return redis.call('get', {})", 0) == ["script_argument"]
-        assert logged(port, "EVAL", "return ARGV[1] + 1", 0) == ["script_failed"]
+        assert diagnose_command(port, "PING", username="nobody", password="wrong") == [
+            "wrong_password"
+        ]
+        assert diagnose_command(port, "BLPOP", "list", 0, socket_timeout=0.2) == ["socket_timeout"]
+        assert diagnose_command(port, "EVALSHA", "0" * 40, 0) == ["no_script"]
+        assert diagnose_command(port, "CLUSTER", "SLOTS") == ["not_a_cluster"]
+        assert diagnose_command(port, "EVAL", "return redis.call('get', {})", 0) == [
+            "script_argument"
+        ]
+        assert diagnose_command(port, "EVAL", "return ARGV[1] + 1", 0) == ["script_failed"]
         server.call("CONFIG", "SET", "maxmemory", 1)
-        assert logged(port, "SET", "a", 1) == ["oom"]
+        assert diagnose_command(port, "SET", "a", 1) == ["oom"]
         server.call("CONFIG", "SET", "maxmemory", 0)
         server.call("REPLICAOF", LOOPBACK, closed)
-        assert logged(port, "SET", "a", 1) == ["readonly"]
+        assert diagnose_command(port, "SET", "a", 1) == ["readonly"]
         server.call("CONFIG", "SET", "requirepass", "secret")
-        assert logged(port, "GET", "a") == ["no_password"]
+        assert diagnose_command(port, "GET", "a") == ["no_password"]
 
 
 def test_explains_failed_server_starts(tmp_path):
     def failed_start(*settings: str) -> str:
         command = [binaries.find_embedded(), "--bind", LOOPBACK, "--dir", tmp_path]
         command += ["--port", str(ports.free_port()), *settings]
-        ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
-        assert ended.returncode
-        return ended.stdout + ended.stderr
+        result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+        assert result.returncode
+        return result.stdout + result.stderr
 
     with start_server(tmp_path, "--appendonly", "yes") as server:
         server.call_all([("SET", "a", "b" * 100), ("SAVE",)])
@@ -123,34 +127,34 @@ def test_explains_failed_server_starts(tmp_path):
     next(tmp_path.glob("appendonlydir/*.incr.aof")).write_bytes(b"damaged\r\n")
     damaged = failed_start("--appendonly", "yes")
     assert ids(damaged) == ["data_damaged"]
-    assert judged(healthy + damaged).is_wrong_now
-    assert judged(damaged + healthy).is_wrong_now  # the times decide, not the order
+    assert judged(healthy + damaged).has_active_problem
+    assert judged(damaged + healthy).has_active_problem  # the times decide, not the order
     with start_server(tmp_path / "later"):
-        assert not judged(damaged + (tmp_path / "later/server.log").read_text()).is_wrong_now
+        assert not judged(damaged + (tmp_path / "later/server.log").read_text()).has_active_problem
 
 
 def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
-    def compared(port: int):
+    def compare_with_server(port: int):
         log = io.BufferedReader(io.BytesIO(f"{READONLY}\n{OOM}\n".encode()))
         result = run.examine([("log", log)], "log", f"redis://{LOOPBACK}:{port}")
         return result, {finding.id: finding for finding in result.found}
 
     with start_server(tmp_path, "--maxmemory", "100mb") as server:
-        result, found = compared(server.port)
+        result, findings_by_id = compare_with_server(server.port)
         assert result.found[0].id == "logs.readonly"
-        assert "not connected to the master" in found["logs.readonly"].why
-        assert not found["logs.oom"].is_wrong_now
-        assert "persistence.appendonly" in found
+        assert "not connected to the master" in findings_by_id["logs.readonly"].why
+        assert not findings_by_id["logs.oom"].is_active_problem
+        assert "persistence.appendonly" in findings_by_id
         server.call_all(
             [("REPLICAOF", LOOPBACK, ports.free_port()), ("CONFIG", "SET", "maxmemory", 1)]
         )
-        _, found = compared(server.port)
-        assert not [name for name in found if name.startswith("logs.")]
-        assert "reconnectOnError" in found["role"].do
-        assert 'in the log: "OOM command not allowed": once' in found["memory.used"].seen
-        assert found["memory.used"].is_wrong_now
-    result, found = compared(server.port)
-    assert set(found) == {"logs.readonly", "logs.oom"}
+        _, findings_by_id = compare_with_server(server.port)
+        assert not [name for name in findings_by_id if name.startswith("logs.")]
+        assert "reconnectOnError" in findings_by_id["role"].do
+        assert 'in the log: "OOM command not allowed": once' in findings_by_id["memory.used"].seen
+        assert findings_by_id["memory.used"].is_active_problem
+    result, findings_by_id = compare_with_server(server.port)
+    assert set(findings_by_id) == {"logs.readonly", "logs.oom"}
     assert result.unseen[0].ids == ("server",)
     assert "the server was not checked" in result.unseen[0].reason
 
@@ -158,32 +162,32 @@ def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
 def test_merges_log_and_server_findings(tmp_path):
     with start_server(tmp_path, "--save", "1000 1") as server:
 
-        def refusals(*ignore: str) -> list[tuple[str, bool]]:
-            with pytest.raises(redis.ResponseError) as refused:
+        def diagnose_rejected_write(*ignore: str) -> list[tuple[str, bool]]:
+            with pytest.raises(redis.ResponseError) as exc_info:
                 redis.Redis(LOOPBACK, server.port).set("a", 1)
-            log = io.BufferedReader(io.BytesIO(f"ReplyError: {refused.value}".encode()))
-            found = run.examine(
+            log = io.BufferedReader(io.BytesIO(f"ReplyError: {exc_info.value}".encode()))
+            report = run.examine(
                 [("log", log)], "log", f"redis://{LOOPBACK}:{server.port}", ignore=ignore
             )
             return [
                 (finding.id, "in the log" in finding.seen)
-                for finding in found.found
-                if finding.is_wrong_now
+                for finding in report.found
+                if finding.is_active_problem
             ]
 
         server.call("CONFIG", "SET", "min-replicas-to-write", 1)
-        assert refusals() == [("replicas", True)]
-        assert refusals("replicas") == [("logs.noreplicas", False)]
+        assert diagnose_rejected_write() == [("replicas", True)]
+        assert diagnose_rejected_write("replicas") == [("logs.noreplicas", False)]
         (tmp_path / "dump.rdb").mkdir()
         server.call_all([("CONFIG", "SET", "min-replicas-to-write", 0), ("BGSAVE",)])
         wait_until(lambda: server.info("persistence")["rdb_last_bgsave_status"] == "err", "failure")
-        assert refusals() == [("ping", True)]
+        assert diagnose_rejected_write() == [("ping", True)]
 
 
 def test_merge_table_names_existing_findings():
     documented = (SUPPORT.parents[1] / "docs/findings.md").read_text()
     assert findings.ON_SERVER.keys() <= kinds.load().keys()
-    names = {name.split()[0] for some in findings.ON_SERVER.values() for name in some}
+    names = {name.split()[0] for server_ids in findings.ON_SERVER.values() for name in server_ids}
     assert [name for name in names if f"`{name}`" not in documented] == []
 
 
@@ -212,7 +216,7 @@ def examined(log: str, target: str):
 
 def node(code: str, *flags: str) -> str:
     command = [tiers.program("node"), *flags, "-e", f"(async () => {{ {code}; process.exit() }})()"]
-    ended = subprocess.run(
+    result = subprocess.run(
         command,
         cwd=SUPPORT.parent / "bullmq",
         capture_output=True,
@@ -220,7 +224,7 @@ def node(code: str, *flags: str) -> str:
         check=True,
         timeout=60,
     )
-    return ended.stdout + ended.stderr
+    return result.stdout + result.stderr
 
 
 @pytest.mark.parametrize(
@@ -229,9 +233,9 @@ def node(code: str, *flags: str) -> str:
 def test_acl_log_selects_the_cause_of_wrongpass(tmp_path, user, cause):
     with start_server(tmp_path) as server:
         server.call_all([("ACL", "SETUSER", "old", ">a"), ("ACL", "SETUSER", "app", "on", ">b")])
-        with pytest.raises(redis.RedisError) as refused:
+        with pytest.raises(redis.RedisError) as exc_info:
             redis.Redis(LOOPBACK, server.port, username=user, password="a", retry=None).ping()
-        finding = examined(str(refused.value), f"redis://{LOOPBACK}:{server.port}").found[0]
+        finding = examined(str(exc_info.value), f"redis://{LOOPBACK}:{server.port}").found[0]
     assert re.fullmatch(rf"Likely cause: .*{cause}.*", finding.why), "the only cause"
     assert "private" not in repr(finding)
 

@@ -33,11 +33,11 @@ def ids(lines, server=None):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_only_three_close_starts_without_a_shutdown_are_a_loop(seed):
-    chance = random.Random(seed)  # noqa: S311
+    rng = random.Random(seed)  # noqa: S311
     lines, time, last_crash, series = [server_line(NOW, START)], NOW, NOW, 0
-    for _restart in range(chance.randrange(8)):
-        time += chance.choice([5, 60, 900, 86_400])
-        if chance.random() < 0.25:
+    for _restart in range(rng.randrange(8)):
+        time += rng.choice([5, 60, 900, 86_400])
+        if rng.random() < 0.25:
             lines.append(server_line(time, SHUTDOWN))
         else:
             series = series + 1 if time - last_crash <= 3600 else 1

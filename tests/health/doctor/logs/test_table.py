@@ -38,19 +38,19 @@ def test_each_problem_has_a_cause_and_a_cure():
 
 def test_references_to_kinds_are_valid():
     table = kinds.load()
-    named = {*kinds.CONNECTION, *confirm.COMPARISONS, *timeline.SERVER_EVENTS}
-    named |= timeline.BLOCKING | timeline.SPORADIC | timeline.REFUSALS
+    referenced = {*kinds.CONNECTION, *confirm.COMPARISONS, *timeline.SERVER_EVENTS}
+    referenced |= timeline.BLOCKING | timeline.SPORADIC | timeline.REFUSALS
     for kind in table.values():
-        named |= {*kind.follows, *kind.echoes, *kind.only_with, kind.narrows}
-    assert named - table.keys() == {"", "connection"}
+        referenced |= {*kind.follows, *kind.echoes, *kind.only_with, kind.narrows}
+    assert referenced - table.keys() == {"", "connection"}
 
 
 def test_table_covers_the_errors_of_other_commands():
     table = kinds.load()
     assert REFUSALS.keys() - {kind.refusal for kind in table.values()} == {"READONLY"}
     damaged = [message.text for message in kinds.messages() if message.kind.id == "data_damaged"]
-    for words in servers.LOADING_FAILED.split("|"):
-        assert any(words.removeprefix("RDB (?:").strip(")") in text for text in damaged), words
+    for phrase in servers.LOADING_FAILED.split("|"):
+        assert any(phrase.removeprefix("RDB (?:").strip(")") in text for text in damaged), phrase
     for message in kinds.messages():
         if message.kind.id == "quota":
             assert providers.is_command_quota(f"ERR {message.text}")
@@ -107,13 +107,13 @@ def test_causes_name_only_declared_facts_and_options():
 
 @pytest.mark.parametrize("client", ["n8n", "node-redis", "glide", "bun", "python"])
 def test_other_clients_get_no_options_of_ioredis(client):
-    of_ioredis = re.compile(
+    ioredis_pattern = re.compile(
         r"maxRetriesPerRequest|reconnectOnError|keepAlive|family|commandTimeout|retryStrategy"
         r"|enableReadyCheck|Redis\.Cluster|new Redis\(|sentinelTLS|lazyConnect|ioredis"
     )
     only_with_ioredis = {"retries_option", "bull_client", "no_ioredis"}
     for kind in kinds.load().values():
         if kind.id not in only_with_ioredis:
-            assert not of_ioredis.search(clients.Library(client).advice([*kind.causes, kind])), (
-                kind.id
-            )
+            assert not ioredis_pattern.search(
+                clients.Library(client).format_advice([*kind.causes, kind])
+            ), kind.id

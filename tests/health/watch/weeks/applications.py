@@ -56,7 +56,7 @@ def office(make):
 
 
 def _timed_jobs(make):
-    weekdays = [at for at in make.every(5) if at // DAY % 7 < 5]
+    weekdays = [minute for minute in make.every(5) if minute // DAY % 7 < 5]
     return {
         "nightly": (4, make.batches("rollup", make.every(DAY, 2 * HOUR), 500, 5)),
         "poller": (1, make.batches("poll", make.every(1), 1, 1, spread=0)),
@@ -76,12 +76,14 @@ def shop(make):
     """A marketplace that never closes."""
     random, every = make.random, make.every
     sales = make.moments(1)
-    campaigns = [at for at in every(DAY, 17 * HOUR) if random.random() < 0.25]
+    campaigns = [minute for minute in every(DAY, 17 * HOUR) if random.random() < 0.25]
     uploads = make.arrivals(evenings(1 / 2000))
 
     def with_sales(peak):
         usual = evenings(peak)
-        return lambda at: usual(at) * (6 if any(0 < at - sale < HOUR for sale in sales) else 1)
+        return lambda minute: (
+            usual(minute) * (6 if any(0 < minute - sale < HOUR for sale in sales) else 1)
+        )
 
     return {
         "orders": (
@@ -117,7 +119,11 @@ def _outside_work(make):
     return {
         "prices": (
             3,
-            [make.job(at, "scrape", 6, blocked[at // DAY]) for at in every(30) for _ in range(20)],
+            [
+                make.job(minute, "scrape", 6, blocked[minute // DAY])
+                for minute in every(30)
+                for _ in range(20)
+            ],
         ),
         "partners": (
             5,

@@ -26,22 +26,26 @@ def outages(seed, weeks):
 
 def _round(minute, rejected, *, is_full):
     """A stand-in for doctor, which gets no connection during an outage."""
-    at = 60.0 * minute
+    timestamp = 60.0 * minute
     if is_full:
         finding = Diagnosis("clients", Severity.CRITICAL, "no connections", "", "", "")
-        return Round(at, at, Diagnoses("", [finding], ()))
+        return Round(timestamp, timestamp, Diagnoses("", [finding], ()))
     info = {"rejected_connections": str(rejected), "maxclients": "100", "connected_clients": "9"}
     finding = Diagnosis("clients", Severity.MINOR, "rejected earlier", "", "", "", is_over=True)
     diagnoses = Diagnoses("", [finding] if rejected else [], ())
-    return Round(at, at, diagnoses, [ServerActivity(2.0, info, info)])
+    return Round(timestamp, timestamp, diagnoses, [ServerActivity(2.0, info, info)])
 
 
 def watch_server(incidents):
     """Yield the notices around the outages, each with its minute."""
     tracked, rises, rejected = {}, {}, 0
-    minutes = {at for each in incidents for at in range(each.start - HOUR, each.end + 5 * HOUR)}
+    minutes = {
+        minute
+        for incident in incidents
+        for minute in range(incident.start - HOUR, incident.end + 5 * HOUR)
+    }
     for minute in sorted(minutes):
-        is_full = any(each.start <= minute < each.end for each in incidents)
+        is_full = any(incident.start <= minute < incident.end for incident in incidents)
         rejected += is_full
         round_ = counters.dated(_round(minute, rejected, is_full=is_full), rises)
         tracked, notices = tracking.advance(tracked, round_, round_.diagnoses.found, 4 * 3600)

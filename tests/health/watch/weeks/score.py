@@ -48,7 +48,11 @@ class Score(NamedTuple):
 
 
 def alarms_among(notices):
-    return [(at, notice.finding) for at, notice in notices if notice.kind in ("problem", "event")]
+    return [
+        (minute, notice.finding)
+        for minute, notice in notices
+        if notice.kind in ("problem", "event")
+    ]
 
 
 def trial(application, seed, weeks=WEEKS):
@@ -58,26 +62,31 @@ def trial(application, seed, weeks=WEEKS):
         entries += sum(notice.kind == "digest" for _at, notice in notices)
         false = alarms_among(notices)
         false_alarms += (
-            ((at - START) // WEEK, f"{queue}: {alarm.what}: {alarm.seen}") for at, alarm in false
+            ((minute - START) // WEEK, f"{queue}: {alarm.what}: {alarm.seen}")
+            for minute, alarm in false
         )
         # An alarm that the healthy weeks also have tells no incident.
-        anyway = {(at, alarm.id) for at, alarm in false}
+        anyway = {(minute, alarm.id) for minute, alarm in false}
         notices, _next_digest = watch(troubled, absences, end)
         alarms = alarms_among(notices)
         ends = [
-            at
-            for at, notice in notices
+            minute
+            for minute, notice in notices
             if notice.kind == "resolved" and symptom_of(notice.finding) == FAILING
         ]
         for incident in (incident for incident in troubled.incidents if incident.harmed):
             own = [
-                (at, alarm)
-                for at, alarm in alarms
-                if incident.start <= at < incident.end + 12 * HOUR and (at, alarm.id) not in anyway
+                (minute, alarm)
+                for minute, alarm in alarms
+                if incident.start <= minute < incident.end + 12 * HOUR
+                and (minute, alarm.id) not in anyway
             ]
             delay = own[0][0] - incident.start if own and own[0][0] < incident.end + 15 else None
-            texts = [f"{at - incident.start:.0f}m: {alarm.what}: {alarm.seen}" for at, alarm in own]
-            has_ended = bool(own) and any(own[0][0] < at < incident.end for at in ends)
+            texts = [
+                f"{minute - incident.start:.0f}m: {alarm.what}: {alarm.seen}"
+                for minute, alarm in own
+            ]
+            has_ended = bool(own) and any(own[0][0] < minute < incident.end for minute in ends)
             ends_early = has_ended and incident.kind in OF_ONE_NAME
             incidents.append(Told(incident, delay, texts, queue, ends_early))
     incidents += server_trial(f"{application} {seed}", weeks)
@@ -88,15 +97,19 @@ def server_trial(seed, weeks):
     outages = [*connections.outages(seed, weeks)]
     alarms = alarms_among(connections.watch_server(outages))
     for outage in outages:
-        delays = [at - outage.start for at, _alarm in alarms if outage.start <= at < outage.end]
+        delays = [
+            minute - outage.start
+            for minute, _alarm in alarms
+            if outage.start <= minute < outage.end
+        ]
         yield Told(outage, min(delays, default=None), [f"{delay}m" for delay in delays], "")
 
 
 def reported_by_kind(scores):
     """Return for each kind of incident how many large ones were reported, and how many occurred."""
-    large = [told for score in scores for told in score.incidents if told.is_large]
-    occurred = Counter(told.incident.kind for told in large)
-    reported = Counter(told.incident.kind for told in large if told.delay is not None)
+    large = [outcome for score in scores for outcome in score.incidents if outcome.is_large]
+    occurred = Counter(outcome.incident.kind for outcome in large)
+    reported = Counter(outcome.incident.kind for outcome in large if outcome.delay is not None)
     return {kind: (reported[kind], occurred[kind]) for kind in sorted(occurred)}
 
 
@@ -112,20 +125,22 @@ class Figures(NamedTuple):
 
 def figures(scores, weeks=WEEKS):
     by_week = Counter(week for score in scores for week, _text in score.false_alarms)
-    told = [told for score in scores for told in score.incidents if told.delay is not None]
-    large = [told for score in scores for told in score.incidents if told.is_large]
+    outcome = [
+        outcome for score in scores for outcome in score.incidents if outcome.delay is not None
+    ]
+    large = [outcome for score in scores for outcome in score.incidents if outcome.is_large]
     delays = {True: [], False: []}
-    for each in large:
+    for entry in large:
         # A gradual incident does no harm at first, so the time since its start says little.
-        if each.delay is not None and each.queue and each.incident.kind not in GRADUAL:
-            delays[each.incident.kind in TOTAL].append(each.delay)
+        if entry.delay is not None and entry.queue and entry.incident.kind not in GRADUAL:
+            delays[entry.incident.kind in TOTAL].append(entry.delay)
     return Figures(
         by_week[0] / len(scores),
         (by_week.total() - by_week[0]) / len(scores) / max(1, weeks - 1),
-        100 * fmean(each.delay is not None for each in large),
+        100 * fmean(entry.delay is not None for entry in large),
         median(delays[True] or [0]),
         median(delays[False] or [0]),
-        fmean(len(each.alarms) for each in told),
+        fmean(len(entry.alarms) for entry in outcome),
         fmean(score.digest_entries for score in scores) / weeks / 7,
     )
 
@@ -141,13 +156,17 @@ def explain(scores):
     for score in scores:
         for week, text in score.false_alarms:
             print(f"false, in week {week + 1}: {text}")
-        for told in score.incidents:
-            by_kind[told.incident.kind, told.is_large].append(told.delay)
-            if told.alarms[1:] or told.ends_early or (told.is_large and told.delay is None):
+        for outcome in score.incidents:
+            by_kind[outcome.incident.kind, outcome.is_large].append(outcome.delay)
+            if (
+                outcome.alarms[1:]
+                or outcome.ends_early
+                or (outcome.is_large and outcome.delay is None)
+            ):
                 print(
-                    told.queue + " (ended early)" * told.ends_early,
-                    told.incident,
-                    *told.alarms,
+                    outcome.queue + " (ended early)" * outcome.ends_early,
+                    outcome.incident,
+                    *outcome.alarms,
                     sep="\n    ",
                 )
     for (kind, is_large), all_delays in sorted(by_kind.items()):

@@ -69,16 +69,16 @@ class Traffic:
     def arrivals(self, rate):
         busyness = [self.random.lognormvariate(0, 0.2) for _day in range(self.end // DAY + 1)]
         times = []
-        for at in range(START, self.end):
-            if jobs := rate(at) * busyness[at // DAY]:
+        for minute in range(START, self.end):
+            if jobs := rate(minute) * busyness[minute // DAY]:
                 offset = self.random.expovariate(jobs)
                 while offset < 1:
-                    times.append(at + offset)
+                    times.append(minute + offset)
                     offset += self.random.expovariate(jobs)
         return times
 
     def every(self, period, first=0):
-        return [at for at in range(first, self.end, period) if at > START]
+        return [minute for minute in range(first, self.end, period) if minute > START]
 
     def moments(self, a_week):
         return [self.random.uniform(START, self.end) for _ in range(a_week * self.weeks)]
@@ -94,30 +94,30 @@ class Traffic:
         return Job(at, name, seconds * self.random.lognormvariate(0, 0.4), error)
 
     def steady(self, name, rate, seconds, failing=0.0):
-        return [self.job(at, name, seconds, failing) for at in self.arrivals(rate)]
+        return [self.job(minute, name, seconds, failing) for minute in self.arrivals(rate)]
 
     def batches(self, name, times, size, seconds, failing=0.0, *, spread=0.1):
         return [
-            self.job(at + number / 60_000, name, seconds, failing)
-            for at in times
+            self.job(minute + number / 60_000, name, seconds, failing)
+            for minute in times
             for number in range(round(size * self.random.lognormvariate(0, spread)))
         ]
 
     def clumps(self, name, rate, most, seconds_apart):
         """Jobs that fail together: a dead endpoint, or a user who tries a bad file again."""
         jobs = []
-        for at in self.arrivals(rate):
+        for minute in self.arrivals(rate):
             error, size = self.error(), self.random.randint(1, most)
-            jobs += (Job(at + n * seconds_apart / 60, name, 0.5, error) for n in range(size))
+            jobs += (Job(minute + n * seconds_apart / 60, name, 0.5, error) for n in range(size))
         return jobs
 
     def with_customer_outages(self, jobs, share, a_week, minutes):
         """The endpoint of a customer who gets `share` of the jobs is down now and then."""
         hosts = CUSTOMERS[: round(1 / share)]
-        outages = {at: self.random.choice(hosts) for at in self.moments(a_week)}
+        outages = {minute: self.random.choice(hosts) for minute in self.moments(a_week)}
         changed = []
         for job in jobs:
-            down = [host for at, host in outages.items() if 0 < job.due - at < minutes]
+            down = [host for minute, host in outages.items() if 0 < job.due - minute < minutes]
             is_hit = down and self.random.random() < share
             changed.append(
                 job._replace(error=f"https://{down[0]}.example is down") if is_hit else job
@@ -126,18 +126,18 @@ class Traffic:
 
     def retried(self, jobs, attempts, flaky=0.05):
         """First attempts fail at random, and in two hiccups a week all of them do."""
-        hiccups = {at: self.random.uniform(0.5, 3) for at in self.moments(2)}
+        hiccups = {minute: self.random.uniform(0.5, 3) for minute in self.moments(2)}
         return [
             job._replace(
                 attempts=attempts,
                 is_flaky=self.random.random() < flaky
-                or any(0 < job.due - at < minutes for at, minutes in hiccups.items()),
+                or any(0 < job.due - minute < minutes for minute, minutes in hiccups.items()),
             )
             for job in jobs
         ]
 
     def scheduler(self, name, period, first, seconds, failing=0.0):
-        jobs = (self.job(at, name, seconds, failing) for at in self.every(period, first))
+        jobs = (self.job(minute, name, seconds, failing) for minute in self.every(period, first))
         return [job._replace(scheduler=name, period=period) for job in jobs]
 
     def customers_schedulers(self, name, count, seconds, failing=0.0):

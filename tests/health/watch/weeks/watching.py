@@ -63,7 +63,7 @@ class Server:
 
     def events_until(self, minute):
         last, events = bisect_right(self._times, minute, self._read), []
-        for at, kind, number, detail in self._world.events[self._read : last]:
+        for event_minute, kind, number, detail in self._world.events[self._read : last]:
             job, fields = self._world.jobs[number], {b"event": b""}
             job_id = f"repeat:{job.scheduler}:{number}" if job.scheduler else str(number)
             if kind == "added":
@@ -74,8 +74,10 @@ class Server:
                 due, error = detail
                 fields[b"delay"] = b"%d" % (1000 * seconds(due))
                 self.errors[job_id] = error
-            self._apply(at, kind, job_id, job)
-            events.append(Event(f"{round(1000 * seconds(at))}-0", kind, job_id.encode(), fields))
+            self._apply(event_minute, kind, job_id, job)
+            events.append(
+                Event(f"{round(1000 * seconds(event_minute))}-0", kind, job_id.encode(), fields)
+            )
         self._read = last
         return events
 
@@ -134,7 +136,7 @@ class Server:
             findings["jobs.retrying"] = Severity.SERIOUS
         since = seconds(max(oldest, self._fetched))
         return [
-            Diagnosis(name, severity, name, "", "", "", since=since).about(QUEUE)
+            Diagnosis(name, severity, name, "", "", "", since=since).with_queue(QUEUE)
             for name, severity in findings.items()
         ]
 
@@ -144,7 +146,7 @@ class Watcher:
 
     def __init__(self, server):
         self._server, self.state = server, State("")
-        self._tally = Tally(Record.begin(seconds(START), seconds(START)), EVERY)
+        self._tally = Tally(Record.create(seconds(START), seconds(START)), EVERY)
 
     def restart(self):
         self.state = formats.decode(formats.encode(self.state), State)
@@ -163,12 +165,16 @@ class Watcher:
             for job in jobs
             if job.scheduler not in tally.record.schedules
         ]
-        tally.see_schedulers(now, due, new, is_all=True)
+        tally.update_schedulers(now, due, new, is_all=True)
         if len(events := server.events_until(minute)) > EVENTS_LIMIT:
-            tally.miss_events(now)
+            tally.mark_events_missed(now)
             events = events[-EVENTS_LIMIT:]
-        tally.count(events, {job: server.names[job] for job in tally.nameless(events)}, room=10_000)
-        tally.see_errors({job: server.errors[job] for job in tally.unexplained_retries()})
+        tally.count(
+            events, {job: server.names[job] for job in tally.find_unnamed_jobs(events)}, room=10_000
+        )
+        tally.record_errors(
+            {job: server.errors[job] for job in tally.find_jobs_with_unread_errors()}
+        )
         tally.limited_seconds = server.limited_seconds(minute)
 
     def round(self, minute):
@@ -210,8 +216,12 @@ def watch(world, absences, end):
     watcher, notices, was_away = Watcher(server), [], False
     away = {minute for start, until in absences for minute in range(ceil(start), ceil(until))}
     restarts = {ceil(start) for start, _until in absences}
-    edges = [at for span in (*world.without_workers, *server.spans) for at in span[:2]]
-    eventful = {int(at) + step for at in edges for step in range(5)}
+    edges = [
+        event_minute
+        for span in (*world.without_workers, *server.spans)
+        for event_minute in span[:2]
+    ]
+    eventful = {int(event_minute) + step for event_minute in edges for step in range(5)}
     for minute in range(START + 1, end):
         was_away |= minute in restarts
         is_open = any(entry.is_open for entry in watcher.state.findings.values())

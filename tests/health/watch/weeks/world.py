@@ -75,13 +75,13 @@ def plan_incidents(make, jobs):
         elif candidates:
             kind = random.choice(ANYWHERE + [*OF_ONE_NAME] * 3 * (len(names) > 1))
             name = random.choice(names[1:]) if kind in OF_ONE_NAME else ""
-            at = random.choice(
+            minute = random.choice(
                 sorted({int(job.due) for job in candidates if name in ("", job.name)})
             )
-            end = at + random.randint(2 * HOUR, 6 * HOUR)
+            end = minute + random.randint(2 * HOUR, 6 * HOUR)
             if kind in GRADUAL:
-                at = max(week + 2 * HOUR, at - random.randint(0, 4 * DAY))
-            yield Incident(kind, at, end, name, error)
+                minute = max(week + 2 * HOUR, minute - random.randint(0, 4 * DAY))
+            yield Incident(kind, minute, end, name, error)
 
 
 class World:
@@ -90,14 +90,20 @@ class World:
     def __init__(self, concurrency, jobs, deployments, incidents=(), limiter=None, *, healthy=None):
         self.jobs, self.incidents, self.events = jobs, incidents, []
         self._concurrency, self._random = concurrency, Random(len(jobs))  # noqa: S311  no secret
-        gone = [(each.start, each.end) for each in incidents if each.kind == "workers gone"]
+        gone = [
+            (incident.start, incident.end)
+            for incident in incidents
+            if incident.kind == "workers gone"
+        ]
         self.without_workers = sorted(deployments + gone)
         self._limited = [
-            (each.start, each.end) for each in incidents if each.kind == "rate limited"
+            (incident.start, incident.end)
+            for incident in incidents
+            if incident.kind == "rate limited"
         ]
         self._stops = sorted(self.without_workers + self._limited)
         self._limiter, self._window_end, self._in_window = limiter, 0, 0
-        self._slowdowns = {each.start: self._slowdown(each) for each in incidents}
+        self._slowdowns = {incident.start: self._slowdown(incident) for incident in incidents}
         self._errors, ready = {}, []
         self.waits, self._healthy = {}, healthy
         for number, job in enumerate(jobs):
@@ -116,7 +122,7 @@ class World:
         free = [0.0] * concurrency
         while ready:
             due, number, attempt = heapq.heappop(ready)
-            started = self._first_chance(max(due + 1 / 30_000, heapq.heappop(free)))
+            started = self._reserve_start_time(max(due + 1 / 30_000, heapq.heappop(free)))
             is_free, next_attempt = self._run(number, attempt, due, started)
             heapq.heappush(free, is_free)
             if next_attempt:
@@ -171,7 +177,7 @@ class World:
                 return incident
         return None
 
-    def _first_chance(self, at):
+    def _reserve_start_time(self, at):
         """Return when a job can start, and count it against the rate limit."""
         limiter = self._limiter
         if limiter and self._in_window >= limiter.jobs:
@@ -213,10 +219,13 @@ def generate(application, seed, weeks):
     """Yield each queue's name, its healthy and its troubled world, and the watcher's absences."""
     make = Traffic(Random(f"{application} {seed}"), weeks)  # noqa: S311  no secret
     deployments = [
-        (at, at + make.random.uniform(0.2, 2)) for at in make.arrivals(office_hours(1 / 400))
+        (minute, minute + make.random.uniform(0.2, 2))
+        for minute in make.arrivals(office_hours(1 / 400))
     ]
     # The watcher is restarted with every other deployment, and away for longer once a week.
-    absences = deployments[::2] + [(at, at + make.random.uniform(5, 180)) for at in make.moments(1)]
+    absences = deployments[::2] + [
+        (minute, minute + make.random.uniform(5, 180)) for minute in make.moments(1)
+    ]
     for name, (concurrency, *lists) in APPLICATIONS[application](make).items():
         jobs = sorted(job for jobs in lists for job in jobs)
         setting = concurrency, jobs, deployments

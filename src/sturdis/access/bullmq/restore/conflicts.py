@@ -28,7 +28,7 @@ class Conflict(Struct, frozen=True):
     state: str
 
     @classmethod
-    def of(cls, job: JobLine) -> "Conflict":
+    def from_job(cls, job: JobLine) -> "Conflict":
         """Create a conflict record for a saved job."""
         return cls(queue_of(job), job.id, f"{job.id}-{job.fields['timestamp']}", job.state)
 
@@ -68,15 +68,15 @@ def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[
             key = key_of(job)
             parents[key] = (key[0], parent)
 
-    def root_of(key: JobKey) -> JobKey:
+    def find_root(key: JobKey) -> JobKey:
         visited = set()
         while key in parents and key not in visited:
             visited.add(key)
             key = parents[key]
         return key
 
-    roots = {*map(root_of, needed)}
-    return {key for key in (*parents, *parents.values()) if root_of(key) in roots}
+    roots = {*map(find_root, needed)}
+    return {key for key in (*parents, *parents.values()) if find_root(key) in roots}
 
 
 class Renames(Struct, frozen=True):
@@ -93,8 +93,8 @@ class Renames(Struct, frozen=True):
         if not self.conflicts:
             return job
         queue = queue_of(job)
-        place = self._id(queue, job.place) if job.state in LISTED else job.place
-        job = replace(job, id=self._id(queue, job.id), place=place)
+        place = self._map_id(queue, job.place) if job.state in LISTED else job.place
+        job = replace(job, id=self._map_id(queue, job.id), place=place)
         if "parentKey" not in job.fields and not any(_get_children(job)):
             return job
         fields = dict(job.fields)
@@ -104,11 +104,11 @@ class Renames(Struct, frozen=True):
                 fields["parent"] = _with_id(fields["parent"], parent.new_id)
         ended = {name: [*getattr(job, name)] for name in layout.ENDED_CHILDREN}
         for pairs in ended.values():
-            pairs[::2] = [self._key(queue, child) for child in pairs[::2]]
+            pairs[::2] = [self._map_key(queue, child) for child in pairs[::2]]
         return replace(
             job,
             fields=fields,
-            dependencies=[self._key(queue, child) for child in job.dependencies],
+            dependencies=[self._map_key(queue, child) for child in job.dependencies],
             **ended,
         )
 
@@ -116,13 +116,13 @@ class Renames(Struct, frozen=True):
         """Point a deduplication key at its job's new id. Other keys are returned unchanged."""
         if not line.key.startswith("de:"):
             return line
-        return replace(line, values=[self._id(queue_of(line), line.values[0])])
+        return replace(line, values=[self._map_id(queue_of(line), line.values[0])])
 
-    def _id(self, queue: Queue, job: str) -> str:
+    def _map_id(self, queue: Queue, job: str) -> str:
         conflict = self.conflicts.get((queue.db, queue.key(job)))
         return conflict.new_id if conflict else job
 
-    def _key(self, queue: Queue, key: str) -> str:
+    def _map_key(self, queue: Queue, key: str) -> str:
         conflict = self.conflicts.get((queue.db, key))
         return conflict.queue.key(conflict.new_id) if conflict else key
 

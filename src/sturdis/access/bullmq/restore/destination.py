@@ -79,7 +79,7 @@ class SavedJob(Struct, frozen=True):
     """The id of the export file that it comes from."""
 
     @classmethod
-    def of(cls, line: JobLine) -> "SavedJob":
+    def from_line(cls, line: JobLine) -> "SavedJob":
         """Convert a line of an export file."""
         keys = {b"": _flat(line.fields.items())}
         for name, end in _PARTS.items():
@@ -128,13 +128,13 @@ class Entry(Struct, frozen=True):
         mark = f"{self.saved_id}@{line.fields['timestamp']}"
         return to_bytes(f"{mark}@{line.file}" if line.reason == WHOLE else mark)
 
-    def identity(self) -> list[bytes | str]:
+    def build_identity_args(self) -> list[bytes | str]:
         """Return the arguments by which jobs.lua recognises the job."""
         line = self.line
         file = "" if self.has_not_run else line.file
         return [line.id, line.fields["timestamp"], line.fields.get("name", ""), self.mark, file]
 
-    def content(self) -> list[bytes | int | str]:
+    def build_content_args(self) -> list[bytes | int | str]:
         """Return the job's state, place, priority and keys, as arguments for jobs.lua."""
         job = self.line
         part = "wait" if job.state in LISTED else "" if job.state == ORPHANED else job.state
@@ -184,7 +184,7 @@ class Destination(Struct, frozen=True):
     new_ids: bool = False
     """Whether to restore jobs whose deduplication IDs are already in use."""
     is_plan: bool = False
-    """Whether the methods for schedulers and keys, and `mend`, make a dry run."""
+    """Whether the methods for schedulers and keys, and `repair_references`, make a dry run."""
 
     @property
     def batch_bytes(self) -> int:
@@ -201,7 +201,7 @@ class Destination(Struct, frozen=True):
 
     def run(self, name: scripts.Name, *arguments: str | bytes | int) -> Reply:
         """Run a script on the queue and return its reply."""
-        with keyspace.selected(self.link, self.queue.db), self.link.patient(REPLY_SECONDS):
+        with keyspace.selected(self.link, self.queue.db), self.link.override_timeout(REPLY_SECONDS):
             reply = scripts.run(self.link, name, self.queue, self.release, *arguments)
         return self._require_success(reply)
 
@@ -219,13 +219,13 @@ class Destination(Struct, frozen=True):
         """Fail unless the user may write the queue's keys. Changes nothing."""
         self.run("restore_queue", "plan permissions")
 
-    def wait_list(self) -> str:
+    def get_wait_list_key(self) -> str:
         """Return the key that waiting jobs belong in."""
         return self._run_jobs("check", ())[0]
 
     def check(self, entries: Sequence[Entry]) -> Sequence[str]:
         """Return the verdict that `write` would give each job, or "staged". Writes nothing."""
-        arguments = chain(*((*entry.identity(), b"", b"-1") for entry in entries))
+        arguments = chain(*((*entry.build_identity_args(), b"", b"-1") for entry in entries))
         verdicts = (reply.partition(" ")[0] for reply in self._run_jobs("check", arguments)[1:])
         return [_COARSE.get(verdict, verdict) for verdict in verdicts]
 
@@ -283,7 +283,7 @@ class Destination(Struct, frozen=True):
             if action in ("head", "tail", "search"):
                 marks = (entry.mark for entry in reversed(batch))
                 required_mark = next(filter(None, marks), required_mark)
-        with keyspace.selected(self.link, queue.db), self.link.patient(REPLY_SECONDS):
+        with keyspace.selected(self.link, queue.db), self.link.override_timeout(REPLY_SECONDS):
             return self.link.call_all(commands)
 
     def _build_header(self, action: str, required_mark: bytes = b"") -> Command:
@@ -293,11 +293,11 @@ class Destination(Struct, frozen=True):
         arguments: list[bytes | int | str] = []
         for entry in entries:
             is_unique = entry.line.deduplication and entry.mark and not self.new_ids
-            arguments += entry.identity()
+            arguments += entry.build_identity_args()
             arguments += entry.line.deduplication[:2] if is_unique else ("", "-1")
             if action != "check":
                 arguments.append(entry.stamp)
-                arguments += entry.content()
+                arguments += entry.build_content_args()
         return arguments
 
     def _run_jobs(self, action: str, arguments: Iterable[str | bytes | int]) -> Sequence[str]:
@@ -308,13 +308,17 @@ class Destination(Struct, frozen=True):
 
         Return True if the queue was saved as paused but was resumed later, and so is not paused.
         """
-        return self._settings("settings", last_id, last_priority, line) == 1
+        return self._run_settings_script("settings", last_id, last_priority, line) == 1
 
-    def lacks(self, last_id: int, last_priority: int, line: QueueLine | None) -> str:
+    def check_missing_settings(
+        self, last_id: int, last_priority: int, line: QueueLine | None
+    ) -> str:
         """Return what `write_settings` would restore: "pause", "settings", or "" for nothing."""
-        return text(self._settings("plan settings", last_id, last_priority, line))
+        return text(self._run_settings_script("plan settings", last_id, last_priority, line))
 
-    def _settings(self, action: str, last_id: int, priority: int, line: QueueLine | None) -> Reply:
+    def _run_settings_script(
+        self, action: str, last_id: int, priority: int, line: QueueLine | None
+    ) -> Reply:
         pause = ""
         if line is not None and line.is_paused:
             pause = "lost" if line.must_pause else "saved"
@@ -328,13 +332,13 @@ class Destination(Struct, frozen=True):
         for line in lines:
             arguments += [to_bytes(line.id), line.next, 2 * len(line.fields)]
             arguments += _flat(line.fields.items())
-        return count(self.run("restore_queue", self._action("schedulers"), *arguments))
+        return count(self.run("restore_queue", self._format_action("schedulers"), *arguments))
 
-    def superseded_jobs(self, lines: Sequence[SchedulerLine]) -> Iterator[bytes]:
+    def find_superseded_jobs(self, lines: Sequence[SchedulerLine]) -> Iterator[bytes]:
         """Yield the IDs of saved jobs that their scheduler has since replaced."""
-        asked = [("ZSCORE", self.queue.key("repeat"), to_bytes(line.id)) for line in lines]
+        commands = [("ZSCORE", self.queue.key("repeat"), to_bytes(line.id)) for line in lines]
         with keyspace.selected(self.link, self.queue.db):
-            for line, score in zip(lines, self.link.call_all(asked), strict=True):
+            for line, score in zip(lines, self.link.call_all(commands), strict=True):
                 name, saved = to_bytes(line.id), int(float(line.next))
                 if isinstance(score, bytes) and (due := int(float(score))) != saved:
                     keys = map(self.queue.key, layout.next_job_ids(name, due))
@@ -350,9 +354,11 @@ class Destination(Struct, frozen=True):
             if ttl_ms:
                 arguments += [suffix, layout.classify(suffix).type or "", ttl_ms]
                 arguments += [len(line.values), *map(to_bytes, line.values)]
-        return count(self.run("restore_queue", self._action("keys"), *arguments))
+        return count(self.run("restore_queue", self._format_action("keys"), *arguments))
 
-    def mend(self, action: Literal["unlist", "link"], jobs: Sequence[Sequence[bytes]]) -> list[str]:
+    def repair_references(
+        self, action: Literal["unlist", "link"], jobs: Sequence[Sequence[bytes]]
+    ) -> list[str]:
         """Repair references to jobs that are about to be restored; return a verdict for each.
 
         `unlist` removes a deleted job's id from a list, and `link` makes a parent wait for its
@@ -361,11 +367,11 @@ class Destination(Struct, frozen=True):
         verdicts: list[str] = []
         while remaining := jobs[len(verdicts) :]:
             verdicts += texts(
-                self.run("restore_remnants", self._action(action), *chain(*remaining))
+                self.run("restore_remnants", self._format_action(action), *chain(*remaining))
             )
         return verdicts
 
-    def _action(self, name: str) -> str:
+    def _format_action(self, name: str) -> str:
         return f"plan {name}" if self.is_plan else name
 
 
@@ -373,7 +379,9 @@ def _is_unsupported(reply: Reply) -> bool:
     """Return whether a script did not start, for a reason that `scripts.run` works around."""
     if not isinstance(reply, ErrorReply):
         return False
-    return bool(reply.withheld or reply.wants_key or reply.text.startswith("NOSCRIPT"))
+    return bool(
+        reply.is_command_unavailable or reply.requires_key or reply.text.startswith("NOSCRIPT")
+    )
 
 
 def _flat(pairs: Iterable[tuple[str, str]]) -> list[bytes]:

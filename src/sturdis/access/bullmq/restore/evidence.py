@@ -24,7 +24,7 @@ class Witness:
     """Determines whether missing jobs were deleted, reading the event stream only once."""
 
     def __init__(self, to: Destination) -> None:
-        self._to = to
+        self._destination = to
         with keyspace.selected(to.link, to.queue.db):
             changes = fold(events.read(to.link, to.queue), details=False)
         self._last_events = {change.id: change.state for change in changes}
@@ -33,13 +33,13 @@ class Witness:
         """Return whether a job was deleted in its saved state; None if there is no evidence."""
         if job.id.startswith("repeat:"):  # its scheduler has replaced it
             return False
-        link = self._to.link
-        queue = self._to.queue
+        link = self._destination.link
+        queue = self._destination.queue
         name = to_bytes(job.id)
         with keyspace.selected(link, queue.db):
             state = queue.key(job.state if job.state in SCORED else "delayed")
-            marked = ("HGET", queue.key(history.KEY), Entry(job, job.id).mark)
-            progress, score = ask(link, [marked, ("ZSCORE", state, name)])
+            read_marker = ("HGET", queue.key(history.KEY), Entry(job, job.id).mark)
+            progress, score = ask(link, [read_marker, ("ZSCORE", state, name)])
         if progress == b"removed" or score is not None:  # a worker would have removed the id
             return True
         # Trimming drops the oldest events, so if any event for a job remains, its latest does too.

@@ -103,7 +103,7 @@ class Plan(Struct):
         )
 
     @property
-    def refused(self) -> list[Conflict]:
+    def skipped_conflicts(self) -> list[Conflict]:
         """The conflicting jobs that will not be restored."""
         renamed = set(self.renamed)
         return [conflict for conflict in self.conflicts if conflict not in renamed]
@@ -116,116 +116,125 @@ def plan(link: Link, path: Path, saved: Saved, options: Options) -> Plan:
         dry_targets = {
             queue: replace(destination, is_plan=True) for queue, destination in destinations.items()
         }
-        with surveyed(path, saved, dry_targets) as survey:
-            planned = decide(survey, options)
-            planned.parents_gone_on = link_children(survey)
-            planned.failed_children = failed_children(survey, planned.parents_gone_on)
-            for destination, schedulers in lines_of(survey, SchedulerLine):
-                planned.schedulers += destination.write_schedulers(schedulers)
-            lacking = {
+        with surveyed(path, saved, dry_targets) as comparison:
+            restore_plan = decide(comparison, options)
+            restore_plan.parents_gone_on = link_children(comparison)
+            restore_plan.failed_children = failed_children(comparison, restore_plan.parents_gone_on)
+            for destination, schedulers in lines_of(comparison, SchedulerLine):
+                restore_plan.schedulers += destination.write_schedulers(schedulers)
+            incomplete_queues = {
                 destination.queue
-                for destination, keys in free_keys(survey, planned)
+                for destination, keys in free_keys(comparison, restore_plan)
                 if destination.write_keys(keys)
             }
         for queue, destination in dry_targets.items():
             counters = saved.last_ids[queue], saved.last_priorities[queue]
-            lacks = destination.lacks(*counters, saved.settings.get(queue))
-            if lacks == "pause":
-                planned.pauses.append(destination.queue)
-            if (lacks and queue in saved.settings) or destination.queue in lacking:
-                planned.settings.append(destination.queue)
-    return planned
+            missing = destination.check_missing_settings(*counters, saved.settings.get(queue))
+            if missing == "pause":
+                restore_plan.pauses.append(destination.queue)
+            if (missing and queue in saved.settings) or destination.queue in incomplete_queues:
+                restore_plan.settings.append(destination.queue)
+    return restore_plan
 
 
 def decide(survey: Survey, options: Options) -> Plan:
     """Resolve ID conflicts and return the restore plan for the jobs."""
-    planned = Plan(survey.saved, again=options.again)
+    restore_plan = Plan(survey.saved, again=options.again)
     for destination, schedulers in lines_of(survey, SchedulerLine):
         # The application has registered these schedulers again: both next jobs would run.
         number = survey.queues.index(queue_of(schedulers[0]))
-        rows = [(number, job) for job in destination.superseded_jobs(schedulers)]
+        rows = [(number, job) for job in destination.find_superseded_jobs(schedulers)]
         survey.update("verdict = 'present'", f"queue = ? AND id = ? AND {RETURNING}", rows)
-    _resolve_conflicts(survey, planned, new_ids=options.new_ids)
-    counted = "queue, state, verdict, count(*)", "1 GROUP BY queue, state, verdict"
-    for number, state, verdict, jobs in survey.rows(*counted):
+    _resolve_conflicts(survey, restore_plan, new_ids=options.new_ids)
+    count_query = "queue, state, verdict, count(*)", "1 GROUP BY queue, state, verdict"
+    for number, state, verdict, jobs in survey.select_rows(*count_query):
         if verdict in ("back", "staged", "unplaced"):
-            planned.jobs[survey.queues[number], state] += jobs
+            restore_plan.jobs[survey.queues[number], state] += jobs
         elif verdict == "present":
-            planned.present += jobs
+            restore_plan.present += jobs
         elif verdict == "before":
-            planned.before += jobs
+            restore_plan.before += jobs
         elif verdict == "in flow":
-            planned.in_flows += jobs
+            restore_plan.in_flows += jobs
         logger.debug("%s: state=%s verdict=%s jobs=%d", survey.queues[number], state, verdict, jobs)
-    planned.uncertain = _named(survey, "verdict = 'uncertain'")
-    return planned
+    restore_plan.uncertain = _named(survey, "verdict = 'uncertain'")
+    return restore_plan
 
 
-def _named(survey: Survey, condition: str) -> list[Conflict]:
-    return [Conflict.of(survey.job(offset)) for offset in survey.offsets(condition)]
+def _named(comparison: Survey, condition: str) -> list[Conflict]:
+    return [
+        Conflict.from_job(comparison.read_job(offset))
+        for offset in comparison.select_offsets(condition)
+    ]
 
 
-def _resolve_conflicts(survey: Survey, planned: Plan, *, new_ids: bool) -> None:
+def _resolve_conflicts(comparison: Survey, restore_plan: Plan, *, new_ids: bool) -> None:
     """Give new ids to conflicts with generated ids. Leave out the rest, with their flows."""
     conflicts = {}
     renamed = set()
-    for offset in survey.offsets("verdict = 'conflict'"):
-        job = survey.job(offset)
-        conflicts[offset] = Conflict.of(job)
+    for offset in comparison.select_offsets("verdict = 'conflict'"):
+        job = comparison.read_job(offset)
+        conflicts[offset] = Conflict.from_job(job)
         # Generated ids restart at 1 after a deletion, so the other job is unrelated.
         if new_ids or has_generated_id(job):
             renamed.add(offset)
-    planned.conflicts = [*conflicts.values()]
-    planned.duplicates = _named(survey, "verdict = 'duplicate'")
-    refused = [conflict for offset, conflict in conflicts.items() if offset not in renamed]
-    refused += planned.duplicates
-    flows = flow_members(refused, map(survey.job, survey.offsets("1")))
-    planned.left_out = {conflict.key for conflict in refused} | flows
+    restore_plan.conflicts = [*conflicts.values()]
+    restore_plan.duplicates = _named(comparison, "verdict = 'duplicate'")
+    skipped = [conflict for offset, conflict in conflicts.items() if offset not in renamed]
+    skipped += restore_plan.duplicates
+    flows = flow_members(skipped, map(comparison.read_job, comparison.select_offsets("1")))
+    restore_plan.left_out = {conflict.key for conflict in skipped} | flows
 
     def update(changes: str, offsets: Iterable[int]) -> None:
-        survey.update(changes, "offset = ?", [(offset,) for offset in offsets])
+        comparison.update(changes, "offset = ?", [(offset,) for offset in offsets])
 
     update("verdict = 'back', is_renamed = 1", renamed)
     if flows:
-        returning = survey.offsets(RETURNING)
-        members = [offset for offset in returning if key_of(survey.job(offset)) in flows]
+        restored_offsets = comparison.select_offsets(RETURNING)
+        members = [
+            offset for offset in restored_offsets if key_of(comparison.read_job(offset)) in flows
+        ]
         update("verdict = 'in flow', is_renamed = 0", members)
         update("verdict = 'conflict'", renamed.intersection(members))
-    planned.renamed = _named(survey, f"is_renamed AND {RETURNING}")
-    survey.renames = Renames({conflict.key: conflict for conflict in _named(survey, "is_renamed")})
+    restore_plan.renamed = _named(comparison, f"is_renamed AND {RETURNING}")
+    comparison.renames = Renames(
+        {conflict.key: conflict for conflict in _named(comparison, "is_renamed")}
+    )
 
 
 def link_children(survey: Survey) -> list[str]:
     """Make live parents wait for their restored children. Return the parents that cannot."""
     is_rewritten = "verdict = 'back' OR (is_parent AND verdict = 'unplaced')"
-    returning = survey.offsets(f"(is_parent OR state = 'failed') AND ({is_rewritten})")
-    parents = {key_of(survey.entry(offset).line) for offset in returning}
-    gone: dict[str, None] = {}
+    restored_offsets = survey.select_offsets(
+        f"(is_parent OR state = 'failed') AND ({is_rewritten})"
+    )
+    parents = {key_of(survey.read_entry(offset).line) for offset in restored_offsets}
+    missing_parents: dict[str, None] = {}
     for number, (queue, destination) in enumerate(survey.targets.items()):
-        offsets = survey.offsets(f"queue = ? AND is_child AND {RETURNING}", number)
+        offsets = survey.select_offsets(f"queue = ? AND is_child AND {RETURNING}", number)
         unlinked = (
             child
-            for child in map(survey.entry, offsets)
+            for child in map(survey.read_entry, offsets)
             if child.line.reason in LOST
             and (queue.db, child.line.fields["parentKey"]) not in parents
         )
         for batch in batches(unlinked, BATCH):
             for child, reply in zip(
-                batch, destination.mend("link", [*map(_link_of, batch)]), strict=True
+                batch, destination.repair_references("link", [*map(_link_of, batch)]), strict=True
             ):
                 if reply == "gone":
-                    gone[child.line.fields["parentKey"]] = None
-    return [*gone]
+                    missing_parents[child.line.fields["parentKey"]] = None
+    return [*missing_parents]
 
 
 def failed_children(survey: Survey, parents_gone_on: Iterable[str]) -> list[FailedChild]:
     """Return the children that are restored as failed while their parents still wait."""
     children = []
-    gone = set(parents_gone_on)
-    for offset in survey.offsets(f"is_child AND state = 'failed' AND {RETURNING}"):
-        job = survey.entry(offset).line
+    missing_parents = set(parents_gone_on)
+    for offset in survey.select_offsets(f"is_child AND state = 'failed' AND {RETURNING}"):
+        job = survey.read_entry(offset).line
         parent = job.fields["parentKey"]
-        if "finishedOn" not in job.fields and job.reason in LOST and parent not in gone:
+        if "finishedOn" not in job.fields and job.reason in LOST and parent not in missing_parents:
             children.append(FailedChild(survey.targets[queue_of(job)].queue, job.id, parent))
     return children
 
@@ -247,7 +256,7 @@ def _parent_base(job: JobLine) -> str:
 
 def lines_of(survey: Survey, kind: type[_L]) -> Iterator[tuple[Destination, list[_L]]]:
     """Yield the non-job lines of the given type, batched by queue."""
-    lines = (line for line in survey.other_lines() if isinstance(line, kind))
+    lines = (line for line in survey.iter_non_job_lines() if isinstance(line, kind))
     for queue, group in groupby(lines, key=queue_of):
         while batch := [*islice(group, BATCH)]:
             yield survey.targets[queue], batch

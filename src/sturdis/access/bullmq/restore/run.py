@@ -59,9 +59,9 @@ class Restored(Struct):
     """Queues that were paused again."""
 
     @classmethod
-    def of(cls, planned: plan.Plan) -> "Restored":
+    def from_plan(cls, planned: plan.Plan) -> "Restored":
         """Return the initial result, which counts only the jobs that the plan leaves out."""
-        refused = planned.refused
+        refused = planned.skipped_conflicts
         return cls(
             in_use=planned.present + len(refused) + len(planned.duplicates) + planned.in_flows,
             before=planned.before,
@@ -103,12 +103,16 @@ def restore(
     for queue, destination in targets.items():
         counters = saved.last_ids[queue], saved.last_priorities[queue]
         settings = saved.settings.get(queue)
-        if settings and settings.is_paused and destination.lacks(*counters, settings) == "pause":
+        if (
+            settings
+            and settings.is_paused
+            and destination.check_missing_settings(*counters, settings) == "pause"
+        ):
             paused.append(destination.queue)
         if destination.write_settings(*counters, settings):
             not_paused.append(destination.queue)
-    with surveyed(path, saved, targets, wait_list.SCHEMA) as survey:
-        run = _Run(survey, plan.decide(survey, options), done, batch)
+    with surveyed(path, saved, targets, wait_list.SCHEMA) as comparison:
+        run = _Run(comparison, plan.decide(comparison, options), done, batch)
         run.result.not_paused = not_paused
         run.result.paused = paused
         run.write_all()
@@ -119,11 +123,16 @@ class _Run:
     """One restore. It writes dependencies first, so that workers can keep running throughout."""
 
     def __init__(
-        self, survey: Survey, planned: plan.Plan, done: Callable[[int], None], batch: int
+        self, comparison: Survey, planned: plan.Plan, done: Callable[[int], None], batch: int
     ) -> None:
-        self._survey, self._planned, self._done, self._batch = survey, planned, done, batch
-        self._targets = survey.targets
-        self.result = Restored.of(planned)
+        self._comparison, self._plan, self._on_progress, self._batch_size = (
+            comparison,
+            planned,
+            done,
+            batch,
+        )
+        self._targets = comparison.targets
+        self.result = Restored.from_plan(planned)
 
     def write_all(self) -> None:
         """Write finished jobs, schedulers, parents, the other jobs, and deduplication keys.
@@ -132,14 +141,14 @@ class _Run:
         finishes, that a scheduler exists when its job runs, and that jobs arrive in the order
         workers consume them.
         """
-        survey, result = self._survey, self.result
-        self._unlist()
+        comparison, result = self._comparison, self.result
+        self._remove_dangling_ids()
         self._write(f"{RETURNING} AND {_FINISHED} ORDER BY offset")
-        for destination, schedulers in plan.lines_of(survey, SchedulerLine):
+        for destination, schedulers in plan.lines_of(comparison, SchedulerLine):
             result.schedulers += destination.write_schedulers(schedulers)
         unfinished = f"{RETURNING} AND NOT {_FINISHED}"
-        result.parents_gone_on = plan.link_children(survey)
-        result.failed_children = plan.failed_children(survey, result.parents_gone_on)
+        result.parents_gone_on = plan.link_children(comparison)
+        result.failed_children = plan.failed_children(comparison, result.parents_gone_on)
         # Children are saved first. A waiting parent enters its list with the other jobs.
         self._write(f"{unfinished} AND is_parent AND {_LISTED}", "stage")
         self._write(f"{unfinished} AND is_parent AND NOT {_LISTED} ORDER BY offset DESC")
@@ -151,70 +160,80 @@ class _Run:
         # gone.
         settled = "verdict = 'duplicate' OR (verdict = 'present' AND is_parent AND NOT is_doubted)"
         self._write(settled, "note")
-        for destination, keys in plan.free_keys(survey, self._planned):
+        for destination, keys in plan.free_keys(comparison, self._plan):
             destination.write_keys(keys)
-        parents = survey.offsets(f"is_parent AND ({RETURNING} OR verdict = 'present')")
-        result.stuck_parents = sum(self._is_stuck(survey.entry(offset).line) for offset in parents)
+        parents = comparison.select_offsets(f"is_parent AND ({RETURNING} OR verdict = 'present')")
+        result.stuck_parents = sum(
+            self._is_stuck(comparison.read_entry(offset).line) for offset in parents
+        )
 
-    def _unlist(self) -> None:
+    def _remove_dangling_ids(self) -> None:
         """Remove the ids that a deletion left in lists, the nearest to the tail first."""
         for number, destination in enumerate(self._targets.values()):
             dangling = "queue = ? AND verdict = 'back' AND list IS NOT NULL ORDER BY position DESC"
-            rows = self._survey.rows("id, CAST(list AS BLOB)", dangling, number)
-            while batch := [*islice(rows, self._batch)]:
-                destination.mend("unlist", batch)
+            rows = self._comparison.select_rows("id, CAST(list AS BLOB)", dangling, number)
+            while batch := [*islice(rows, self._batch_size)]:
+                destination.repair_references("unlist", batch)
 
     def _write_lists(self, condition: str) -> None:
-        survey = self._survey
+        comparison = self._comparison
         for number, (queue, destination) in enumerate(self._targets.items()):
             self._record_list(number, f"queue = {number} AND {condition}")
-            has_priorities = queue in survey.saved.in_turn and destination.release in (
+            has_priorities = queue in comparison.saved.in_turn and destination.release in (
                 releases.BULL,
                 3,
             )
             lists = wait_list.WaitList(
-                survey.database, destination, survey.entry, self._tell, self._batch
+                comparison.database,
+                destination,
+                comparison.read_entry,
+                self._report_progress,
+                self._batch_size,
             )
             lists.restore(number, may_merge=not has_priorities)
 
     def _record_list(self, number: int, condition: str) -> None:
-        survey = self._survey
+        comparison = self._comparison
         is_unplaced = f"{condition} AND verdict = 'unplaced' LIMIT 1"
-        if survey.renames.conflicts or any(survey.rows("1", is_unplaced)):
-            entries = survey.read_entries(condition)
-            while batch := [*islice(entries, self._batch)]:
-                self.result.in_use += len(batch) - wait_list.record(survey.database, number, batch)
+        if comparison.renames.conflicts or any(comparison.select_rows("1", is_unplaced)):
+            entries = comparison.read_entries(condition)
+            while batch := [*islice(entries, self._batch_size)]:
+                self.result.in_use += len(batch) - wait_list.record(
+                    comparison.database, number, batch
+                )
         else:
-            ((total,),) = survey.rows("count(*)", condition)
-            self.result.in_use += total - wait_list.record_unchanged(survey.database, condition)
+            ((total,),) = comparison.select_rows("count(*)", condition)
+            self.result.in_use += total - wait_list.record_unchanged(comparison.database, condition)
 
     def _is_stuck(self, parent: JobLine) -> bool:
         destination = self._targets[queue_of(parent)]
-        awaited = destination.queue.key(to_bytes(f"{parent.id}:dependencies"))
+        dependencies_key = destination.queue.key(to_bytes(f"{parent.id}:dependencies"))
         children = iter(map(to_bytes, parent.dependencies))
         with keyspace.selected(destination.link, destination.queue.db):
             while batch := [*islice(children, 5 * BATCH)]:
                 exists = destination.link.call_all([("EXISTS", child) for child in batch])
                 gone = [child for child, count in zip(batch, exists, strict=True) if count == 0]
                 if gone and 1 in destination.link.call_all(
-                    [("SISMEMBER", awaited, child) for child in gone]
+                    [("SISMEMBER", dependencies_key, child) for child in gone]
                 ):
                     return True
         return False
 
     def _write(self, condition: str, action: Action = "search") -> None:
-        entries = (entry for _offset, entry in self._survey.read_entries(condition))
+        entries = (entry for _offset, entry in self._comparison.read_entries(condition))
         for queue, group in groupby(entries, key=lambda entry: queue_of(entry.line)):
-            for batch, verdicts in self._targets[queue].write_batches(action, group, self._batch):
+            for batch, verdicts in self._targets[queue].write_batches(
+                action, group, self._batch_size
+            ):
                 if action == "search":  # the other actions put no job into its state
-                    self._tell(batch, verdicts)
+                    self._report_progress(batch, verdicts)
 
-    def _tell(self, entries: Sequence[Entry], verdicts: Sequence[str]) -> None:
+    def _report_progress(self, entries: Sequence[Entry], verdicts: Sequence[str]) -> None:
         for entry, verdict in zip(entries, verdicts, strict=True):
-            self._count(entry, verdict)
-        self._done(self.result.back)
+            self._record_verdict(entry, verdict)
+        self._on_progress(self.result.back)
 
-    def _count(self, entry: Entry, verdict: str) -> None:
+    def _record_verdict(self, entry: Entry, verdict: str) -> None:
         job, result = entry.line, self.result
         if verdict == "back":
             result.back += 1
@@ -226,6 +245,6 @@ class _Run:
         else:
             result.in_use += 1
             if verdict == "conflict":
-                result.conflicts.append(Conflict.of(job))
+                result.conflicts.append(Conflict.from_job(job))
             elif verdict == "duplicate":
-                result.duplicates.append(Conflict.of(job))
+                result.duplicates.append(Conflict.from_job(job))

@@ -68,7 +68,7 @@ class Completions:
     def __init__(self) -> None:
         self._streams: dict[Queue, tuple[int, Mapping[str, Change]]] = {}
 
-    def results(self, of: Destination, parent: JobLine, children: Sequence[str]) -> list[str]:
+    def find_results(self, of: Destination, parent: JobLine, children: Sequence[str]) -> list[str]:
         """Return the children that completed and are gone, each followed by its return value."""
         results: list[str] = []
         if not children:
@@ -78,13 +78,13 @@ class Completions:
             for child in (key for key, count in zip(children, counts, strict=True) if count == 0):
                 base, _colon, job = child.rpartition(":")
                 if queue := at_base(to_bytes(base), of.queue.db):
-                    first_ms, changes = self._events(of.link, queue)
+                    first_ms, changes = self._load_changes(of.link, queue)
                     change = changes.get(job)
                     if change and _is_result(change, first_ms, parent):
                         results += (child, change.detail)
         return results
 
-    def _events(self, link: Link, queue: Queue) -> tuple[int, Mapping[str, Change]]:
+    def _load_changes(self, link: Link, queue: Queue) -> tuple[int, Mapping[str, Change]]:
         """Return the time of a queue's first change, and the last change of each job."""
         if queue not in self._streams:
             try:

@@ -90,9 +90,9 @@ def surveyed(
         OutputError: `output.file`: there is no room for the table.
     """
     with spill(_SCHEMA + schema) as database, restore_file.opened(path) as file:
-        survey = Survey(database, file, path, saved, targets)
-        survey.take()
-        yield survey
+        comparison = Survey(database, file, path, saved, targets)
+        comparison.populate()
+        yield comparison
 
 
 def verdicts(path: Path, targets: Mapping[Queue, Destination]) -> Iterator[tuple[int, Verdict]]:
@@ -100,8 +100,8 @@ def verdicts(path: Path, targets: Mapping[Queue, Destination]) -> Iterator[tuple
 
     They come in file order, after all were checked on the server. Errors as for `surveyed`.
     """
-    with surveyed(path, Saved(), targets) as survey:
-        yield from survey.rows("offset, verdict", "1 ORDER BY offset")
+    with surveyed(path, Saved(), targets) as comparison:
+        yield from comparison.select_rows("offset, verdict", "1 ORDER BY offset")
 
 
 class Survey:
@@ -122,20 +122,20 @@ class Survey:
         self.targets = targets
         self.queues = [*targets]
         """The queues, indexed by their numbers in the table."""
-        self._others = array("q")
+        self._non_job_offsets = array("q")
         """The offsets of the lines that are not jobs."""
         self.renames = Renames()
-        """The new ids by which `entry` refers to parents, children and the job ahead."""
+        """The new ids by which `read_entry` refers to parents, children and the job ahead."""
         self._results: dict[int, list[str]] = {}
         """Results of completed and removed children, keyed by the parent's file offset."""
 
-    def rows(self, columns: str, condition: str, *values: object) -> Iterator[Any]:
+    def select_rows(self, columns: str, condition: str, *values: object) -> Iterator[Any]:
         """Yield the columns of the jobs that meet a condition."""
         return self.database.execute(f"SELECT {columns} FROM jobs WHERE {condition}", values)  # noqa: S608
 
-    def offsets(self, condition: str, *values: object) -> Iterator[int]:
+    def select_offsets(self, condition: str, *values: object) -> Iterator[int]:
         """Yield the offsets in the file of the jobs that meet a condition."""
-        return (offset for (offset,) in self.rows("offset", condition, *values))
+        return (offset for (offset,) in self.select_rows("offset", condition, *values))
 
     def update(
         self, changes: str, condition: str, rows: Iterable[Sequence[object]] = ((),)
@@ -143,33 +143,33 @@ class Survey:
         """Change the jobs that meet a condition, once for each row of values."""
         self.database.executemany(f"UPDATE jobs SET {changes} WHERE {condition}", rows)  # noqa: S608
 
-    def job(self, offset: int) -> JobLine:
+    def read_job(self, offset: int) -> JobLine:
         """Read the unmodified job at a file offset."""
         return restore_file.job_at(self._file, offset, self.path)
 
-    def other_lines(self) -> Iterator[QueuePart]:
+    def iter_non_job_lines(self) -> Iterator[QueuePart]:
         """Yield the lines about the chosen queues that are not jobs."""
         return (
             restore_file.line_at(self._file, offset, self.path, QueuePart)
-            for offset in self._others
+            for offset in self._non_job_offsets
         )
 
-    def entry(self, offset: int) -> Entry:
+    def read_entry(self, offset: int) -> Entry:
         """Read the job at a file offset and prepare it for restoring."""
-        (row,) = self.rows(_ENTRY_COLUMNS, "offset = ?", offset)
+        (row,) = self.select_rows(_ENTRY_COLUMNS, "offset = ?", offset)
         return self._build_entry(row)
 
     def read_entries(self, condition: str, *values: object) -> Iterator[tuple[int, Entry]]:
         """Yield the offset and restore entry of each job that matches a condition."""
-        for row in self.rows(_ENTRY_COLUMNS, condition, *values):
+        for row in self.select_rows(_ENTRY_COLUMNS, condition, *values):
             yield row[0], self._build_entry(row)
 
     def _build_entry(self, row: Sequence[Any]) -> Entry:
         offset, verdict, is_renamed, is_doubted, details = row
-        saved = self.job(offset)
+        saved = self.read_job(offset)
         job = self.renames.apply(saved)
         stamp = ""
-        job = replace(job, id=Conflict.of(saved).new_id if is_renamed else saved.id)
+        job = replace(job, id=Conflict.from_job(saved).new_id if is_renamed else saved.id)
         if results := self._results.get(offset):
             job = replace(job, processed=[*job.processed, *results])
         if details in stuck.KINDS:
@@ -179,26 +179,28 @@ class Survey:
             stamp = details.split()[0]
         return Entry(job, saved.id, stamp, has_not_run=bool(is_doubted))
 
-    def take(self) -> None:
+    def populate(self) -> None:
         """Compare all jobs with the server, and fill the table with their verdicts.
 
         Lists are read last, so a job that was in a list is either found there or has run by then.
         """
         numbers = {queue: number for number, queue in enumerate(self.queues)}
-        for queue, group in groupby(self._jobs(), key=lambda pair: queue_of(pair[1])):
+        for queue, group in groupby(self._iter_jobs(), key=lambda pair: queue_of(pair[1])):
             self._inspect(numbers[queue], group)
         for number, destination in enumerate(self.targets.values()):
-            if any(self.rows("1", "queue = ? LIMIT 1", number)):
-                self._find_unplaced(number, are_lists_whole=self._walk_lists(number, destination))
-                self._resolve_doubts(number, destination)
+            if any(self.select_rows("1", "queue = ? LIMIT 1", number)):
+                self._find_orphaned_jobs(
+                    number, are_lists_whole=self._walk_lists(number, destination)
+                )
+                self._classify_missing_jobs(number, destination)
         self._find_spent_jobs()
-        self._resolve_repeats()
+        self._resolve_duplicate_ids()
         self._find_results()
 
     def _find_spent_jobs(self) -> None:
         """Select the next jobs that ran while their schedulers were missing, to run them again."""
         condition = f"queue = ? AND id = ? AND verdict = 'present' AND state NOT IN {FINISHED}"
-        for line in self.other_lines():
+        for line in self.iter_non_job_lines():
             if isinstance(line, SchedulerLine):
                 queue = queue_of(line)
                 number = self.queues.index(queue)
@@ -208,30 +210,32 @@ class Survey:
     def _find_results(self) -> None:
         """Look up the children that completed, and were removed, while their parents were gone."""
         completions = stuck.Completions()
-        for offset in self.offsets(f"is_parent AND {RETURNING}"):
-            parent = self.job(offset)
+        for offset in self.select_offsets(f"is_parent AND {RETURNING}"):
+            parent = self.read_job(offset)
             queue = queue_of(parent)
-            children = [child for child in parent.dependencies if not self._has(queue.db, child)]
-            if results := completions.results(self.targets[queue], parent, children):
+            children = [
+                child for child in parent.dependencies if not self._is_restorable(queue.db, child)
+            ]
+            if results := completions.find_results(self.targets[queue], parent, children):
                 self._results[offset] = results
 
-    def _has(self, db: int | None, key: str) -> bool:
+    def _is_restorable(self, db: int | None, key: str) -> bool:
         """Return whether the job with this key is in the file, and may be restored from it."""
         condition = "queue = ? AND id = ? AND verdict NOT IN ('present', 'before', 'kept')"
         return any(
-            any(self.rows("1", condition, number, to_bytes(key.removeprefix(queue.key("")))))
+            any(self.select_rows("1", condition, number, to_bytes(key.removeprefix(queue.key("")))))
             for number, queue in enumerate(self.queues)
             if queue.db == db and key.startswith(queue.key(""))
         )
 
-    def _jobs(self) -> Iterator[tuple[int, JobLine]]:
+    def _iter_jobs(self) -> Iterator[tuple[int, JobLine]]:
         for offset, line in restore_file.lines(self.path):
             if queue_of(line) not in self.targets:
                 continue
             if isinstance(line, JobLine):
                 yield offset, line
             else:
-                self._others.append(offset)
+                self._non_job_offsets.append(offset)
 
     def _inspect(self, number: int, jobs: Iterable[tuple[int, JobLine]]) -> None:
         queue = self.queues[number]
@@ -249,18 +253,19 @@ class Survey:
             if renamed := [index for index, reply in enumerate(replies) if reply == "renamed"]:
                 for index in renamed:
                     job = batch[index].line
-                    batch[index] = Entry(replace(job, id=Conflict.of(job).new_id), job.id)
+                    batch[index] = Entry(replace(job, id=Conflict.from_job(job).new_id), job.id)
                 for index, reply in zip(
                     renamed, destination.inspect([batch[index] for index in renamed]), strict=True
                 ):
                     replies[index] = reply
             rows = [
-                self._row(number, *values) for values in zip(offsets, batch, replies, strict=True)
+                self._build_row(number, *values)
+                for values in zip(offsets, batch, replies, strict=True)
             ]
             self.database.executemany(f"INSERT INTO jobs VALUES ({'?, ' * 14}NULL, NULL)", rows)  # noqa: S608
             offsets.clear()
 
-    def _row(self, number: int, offset: int, entry: Entry, reply: str) -> tuple[object, ...]:
+    def _build_row(self, number: int, offset: int, entry: Entry, reply: str) -> tuple[object, ...]:
         job = entry.line
         queue = self.queues[number]
         verdict, _space, details = reply.partition(" ")
@@ -299,11 +304,13 @@ class Survey:
                 is_complete &= walk.is_complete
             return is_complete and before == ask(destination.link, paused)
 
-    def _find_unplaced(self, number: int, *, are_lists_whole: bool) -> None:
+    def _find_orphaned_jobs(self, number: int, *, are_lists_whole: bool) -> None:
         unscored = f"queue = {number} AND verdict = 'unscored'"
         if are_lists_whole:
-            for offset, details in self.rows("offset, details", f"{unscored} AND list IS NULL"):
-                if job := _in_live_state(self.job(offset), details):
+            for offset, details in self.select_rows(
+                "offset, details", f"{unscored} AND list IS NULL"
+            ):
+                if job := _in_live_state(self.read_job(offset), details):
                     changes = "verdict = 'unplaced', state = ?, is_child = is_child AND ?"
                     # A child that the restore fails has not reported to its parent.
                     is_failed_now = job.state == "failed" and not details.split("/")[1]
@@ -313,44 +320,44 @@ class Survey:
         # After an interrupted restore, `queues repair` may have put staged jobs into a list.
         self.update("verdict = 'present'", f"queue = {number} AND verdict = 'staged' AND list > ''")
 
-    def _resolve_doubts(self, number: int, destination: Destination) -> None:
+    def _classify_missing_jobs(self, number: int, destination: Destination) -> None:
         """Classify jobs that are missing but were not recorded as removed."""
-        gone = "queue = ? AND is_doubted AND verdict IN ('back', 'unmarked')"
-        doubted = [*self.rows("offset, verdict, list", gone, number)]
-        if not doubted or destination.again:
+        is_missing = "queue = ? AND is_doubted AND verdict IN ('back', 'unmarked')"
+        uncertain_rows = [*self.select_rows("offset, verdict, list", is_missing, number)]
+        if not uncertain_rows or destination.again:
             return
-        witness = evidence.Witness(destination)
-        for offset, verdict, listed in doubted:
-            job = self.job(offset)
+        detector = evidence.Witness(destination)
+        for offset, verdict, list_name in uncertain_rows:
+            job = self.read_job(offset)
             is_kept = offset < self.saved.kept_at.get((self.queues[number], to_bytes(job.id)), 0)
             # A worker would have taken the id out of the list.
-            was_deleted = listed in ("wait", "paused") or witness.was_deleted(job)
+            was_deleted = list_name in ("wait", "paused") or detector.was_deleted(job)
             if was_deleted:
-                decided = "back"
+                new_verdict = "back"
             elif not is_kept:
-                decided = "before"
+                new_verdict = "before"
             elif was_deleted is None and verdict == "back":
-                decided = "uncertain"
+                new_verdict = "uncertain"
             else:
                 # It has run, or the server knows the file and would have recorded a removal.
-                decided = "kept"
-            self.update("verdict = ?", "offset = ?", [(decided, offset)])
+                new_verdict = "kept"
+            self.update("verdict = ?", "offset = ?", [(new_verdict, offset)])
 
-    def _resolve_repeats(self) -> None:
+    def _resolve_duplicate_ids(self) -> None:
         """In concatenated files, restore a job once. Another job with its id is a conflict."""
-        if not any(self.rows("1", "1 GROUP BY queue, id HAVING count(*) > 1 LIMIT 1")):
+        if not any(self.select_rows("1", "1 GROUP BY queue, id HAVING count(*) > 1 LIMIT 1")):
             return
-        earlier = (
+        earlier_query = (
             "SELECT 1 FROM jobs AS other WHERE other.queue = jobs.queue AND other.id = jobs.id"
             " AND other.offset < jobs.offset"
         )
         # A job that was kept in one state may have been saved again, and removed from another.
-        later = f"{earlier.replace('<', '>')} AND NOT other.is_doubted"
-        self.update("verdict = 'kept'", f"is_doubted AND EXISTS ({later})")
-        wanted = "verdict IN ('back', 'staged', 'unplaced', 'conflict')"
-        same_job = f"{earlier} AND other.timestamp = jobs.timestamp AND other.{wanted}"
-        self.update("verdict = 'present'", f"{wanted} AND EXISTS ({same_job})")
-        other_job = f"{earlier} AND other.verdict = 'back'"
+        later_query = f"{earlier_query.replace('<', '>')} AND NOT other.is_doubted"
+        self.update("verdict = 'kept'", f"is_doubted AND EXISTS ({later_query})")
+        is_candidate = "verdict IN ('back', 'staged', 'unplaced', 'conflict')"
+        same_job = f"{earlier_query} AND other.timestamp = jobs.timestamp AND other.{is_candidate}"
+        self.update("verdict = 'present'", f"{is_candidate} AND EXISTS ({same_job})")
+        other_job = f"{earlier_query} AND other.verdict = 'back'"
         self.update("verdict = 'conflict'", f"verdict = 'back' AND EXISTS ({other_job})")
 
 

@@ -42,7 +42,7 @@ def destinations(link: Link, saved: Saved, source_db: int | None = None) -> dict
             why=f"the file contains these databases: {numbers}",
             do="pass one of these numbers to --source-db",
         )
-    if not ((link.is_of_db or link.db) and (saved.databases or source_db is not None)):
+    if not ((link.has_explicit_db or link.db) and (saved.databases or source_db is not None)):
         return {queue: queue for queue in chosen}
     if len({queue.db for queue in chosen}) > 1:
         raise UsageError(
@@ -65,33 +65,33 @@ def targets(masters: Masters, saved: Saved, options: Options) -> dict[Queue, Des
     """
     by_source = {}
     for source, queue in destinations(masters.entry, saved, options.source_db).items():
-        link = masters.link_of(queue)
+        link = masters.get_connection(queue)
         with keyspace.selected(link, queue.db):
             history.require_readable(link, queue)
             major = _release(link, queue, source, saved, options.release)
         by_source[source] = Destination(link, queue, major, options.again, options.new_ids)
-        by_source[source].wait_list()
+        by_source[source].get_wait_list_key()
     return by_source
 
 
-def _release(link: Link, queue: Queue, source: Queue, saved: Saved, asked: int) -> int:
+def _release(link: Link, queue: Queue, source: Queue, saved: Saved, requested_version: int) -> int:
     """Return the live queue's BullMQ version, or the saved one if the queue shows none."""
     snapshots = queues.look(link, [queue])
-    known = (
+    detected_version = (
         releases.release_of(link, queue)
         if snapshots and snapshots[0].major
         else saved.releases[source]
     )
-    release = asked or known
-    if release > releases.NEWEST:
+    version = requested_version or detected_version
+    if version > releases.NEWEST:
         raise UsageError(
             "usage",
-            f"cannot restore the jobs in {queue}: BullMQ {release} is not supported",
+            f"cannot restore the jobs in {queue}: BullMQ {version} is not supported",
             why=f"Sturdis supports Bull and BullMQ 3 to {releases.NEWEST}",
             do="upgrade Sturdis, then run the command again",
         )
-    if release:
-        return release
+    if version:
+        return version
     if source in saved.in_turn:
         raise releases.unknown_release(
             queue, "each version stores the order of prioritized jobs differently"

@@ -96,8 +96,8 @@ class WaitList:
         tell: Tell,
         batch: int,
     ) -> None:
-        self._database, self._to, self._load, self._tell = database, to, load, tell
-        self._batch = batch
+        self._database, self._destination, self._load, self._on_batch = database, to, load, tell
+        self._batch_size = batch
 
     def restore(self, queue: int, *, may_merge: bool) -> None:
         """Restore the jobs that were recorded for a queue's number."""
@@ -107,19 +107,25 @@ class WaitList:
             return
         length = self._locate_anchors()
         if not length:  # workers can begin at once, in the right order
-            self._write("head", "1 ORDER BY run, step", self._batch)
+            self._write("head", "1 ORDER BY run, step", self._batch_size)
             return
         searches = self._count("position IS NOT NULL")
         # Workers take whatever is at the tail, so the jobs have to arrive in a single step.
-        is_one_step = self._count("1") <= self._batch and searches * length <= COMPARISONS
+        is_one_step = self._count("1") <= self._batch_size and searches * length <= COMPARISONS
         if is_one_step or not (may_merge and self._stage_and_merge()):
-            at_once = max(1, min(self._batch, COMPARISONS // length)) if searches else self._batch
-            self._write("search", f"1 {_LAST_FIRST}", self._batch if is_one_step else at_once)
+            batch_size = (
+                max(1, min(self._batch_size, COMPARISONS // length))
+                if searches
+                else self._batch_size
+            )
+            self._write(
+                "search", f"1 {_LAST_FIRST}", self._batch_size if is_one_step else batch_size
+            )
 
     def _locate_anchors(self) -> int:
         """Record where the anchors are, and return the length of the list."""
-        link, key, position = self._to.link, self._to.wait_list(), 0
-        with keyspace.selected(link, self._to.queue.db):
+        link, key, position = self._destination.link, self._destination.get_wait_list_key(), 0
+        with keyspace.selected(link, self._destination.queue.db):
             if not self._count("anchor != x''"):
                 return count(ask(link, [("LLEN", key)])[0])
             for page in ListWalk(link, key):
@@ -139,25 +145,27 @@ class WaitList:
             entry.line.place = "" if position is None else to_text(anchor)
             yield entry
 
-    def _write(self, action: Action, condition: str, most: int) -> None:
-        for batch, verdicts in self._to.write_batches(action, self._read_entries(condition), most):
-            self._tell(batch, verdicts)
+    def _write(self, action: Action, condition: str, batch_size: int) -> None:
+        for batch, verdicts in self._destination.write_batches(
+            action, self._read_entries(condition), batch_size
+        ):
+            self._on_batch(batch, verdicts)
 
     def _stage_and_merge(self) -> bool:
         """Stage the jobs, merge them into the list, and return whether that succeeded."""
-        refused = []
+        rejected_ids = []
         entries = self._read_entries("1")
-        for batch, verdicts in self._to.write_batches("stage", entries, self._batch):
+        for batch, verdicts in self._destination.write_batches("stage", entries, self._batch_size):
             for entry, verdict in zip(batch, verdicts, strict=True):
                 if verdict != "back":
-                    self._tell([entry], [verdict])
-                    refused.append((to_bytes(entry.line.id),))
-            self._tell((), ())
-        self._database.executemany("DELETE FROM runs WHERE id = ?", refused)
+                    self._on_batch([entry], [verdict])
+                    rejected_ids.append((to_bytes(entry.line.id),))
+            self._on_batch((), ())
+        self._database.executemany("DELETE FROM runs WHERE id = ?", rejected_ids)
         for _attempt in range(MERGES):
-            if _Merge(self._database, self._to).run():
-                for batch in batches(self._read_entries("1"), self._batch):
-                    self._tell(batch, ["back"] * len(batch))
+            if _Merge(self._database, self._destination).run():
+                for batch in batches(self._read_entries("1"), self._batch_size):
+                    self._on_batch(batch, ["back"] * len(batch))
                 return True
         return False
 
@@ -166,7 +174,7 @@ class _Merge:
     """One attempt to swap the wait list for a copy with the staged jobs. See merge.lua."""
 
     def __init__(self, database: sqlite3.Connection, to: Destination) -> None:
-        self._database, self._to, self._token = database, to, secrets.token_hex(6)
+        self._database, self._destination, self._token = database, to, secrets.token_hex(6)
         self._head = self._end = 0
         """The indexes of the copy's ends. The head goes negative as entries are prepended."""
         self._live = self._tombstones = 0
@@ -181,7 +189,7 @@ class _Merge:
         staged: list[bytes] = []
         entries: list[bytes] = []
         live: list[tuple[int, bytes]] = []
-        for job, mark in self._entries():
+        for job, mark in self._iter_merged_entries():
             if mark is None:
                 live.append((self._end + len(entries), job))
             else:
@@ -193,12 +201,12 @@ class _Merge:
                 staged, entries, live = [], [], []
         return self._append(staged, entries, live)
 
-    def _entries(self) -> Iterator[tuple[bytes, bytes | None]]:
+    def _iter_merged_entries(self) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield the new list's ids from head to tail, each with `Entry.mark` if it is staged."""
         execute, token = self._database.execute, self._token
         untaken = "SELECT id, mark FROM runs WHERE token IS NOT ?"
-        key = self._to.wait_list()
-        pages = iter(ListWalk(self._to.link, key))
+        key = self._destination.get_wait_list_key()
+        pages = iter(ListWalk(self._destination.link, key))
         while (page := self._next_page(pages)) is not None:
             for anchor in page:
                 has_followers = False
@@ -211,17 +219,19 @@ class _Merge:
         yield from execute(f"{untaken} {_LAST_FIRST}", (token,))
 
     def _next_page(self, pages: Iterator[Sequence[bytes]]) -> Sequence[bytes] | None:
-        with keyspace.selected(self._to.link, self._to.queue.db):  # each script selects anew
+        with keyspace.selected(
+            self._destination.link, self._destination.queue.db
+        ):  # each script selects anew
             return next(pages, None)
 
     def _append(
         self, staged: Sequence[bytes], entries: Sequence[bytes], live: Sequence[tuple[int, bytes]]
     ) -> bool:
-        match self._step("append", len(staged) // 2, *staged, *entries):
+        match self._run_step("append", len(staged) // 2, *staged, *entries):
             case (b"more", int(dropped), _pushed):
                 self._end += len(entries)
                 self._tombstones += dropped
-                self._note(live)
+                self._record_copied(live)
                 return True
         return False
 
@@ -233,10 +243,10 @@ class _Merge:
             (first,) = execute("SELECT id FROM copied ORDER BY at LIMIT 1").fetchone() or (b"",)
             tail = execute(last, (COMPARED_AT_ONCE,)).fetchall()
             pairs = [value for job, index in reversed(tail) for value in (job, index - self._head)]
-            match self._step("replace", self._tombstones, self._live, first, *pairs):
+            match self._run_step("replace", self._tombstones, self._live, first, *pairs):
                 case (b"more", int(taken), pushed):
-                    gone = [(index,) for _job, index in tail[:taken]]
-                    self._database.executemany("DELETE FROM copied WHERE at = ?", gone)
+                    consumed_rows = [(index,) for _job, index in tail[:taken]]
+                    self._database.executemany("DELETE FROM copied WHERE at = ?", consumed_rows)
                     self._live -= taken
                     self._tombstones += taken
                     pushed_entries = [
@@ -244,16 +254,16 @@ class _Merge:
                         for distance, job in enumerate(strings(pushed), start=1)
                     ]
                     self._head -= len(pushed_entries)
-                    self._note(pushed_entries)
+                    self._record_copied(pushed_entries)
                 case reply:
                     return reply == (b"done",)
         return False
 
-    def _note(self, live: Sequence[tuple[int, bytes]]) -> None:
+    def _record_copied(self, live: Sequence[tuple[int, bytes]]) -> None:
         self._database.executemany("INSERT INTO copied VALUES (?, ?)", live)
         self._live += len(live)
 
-    def _step(self, action: str, *arguments: bytes | int) -> Reply:
-        return self._to.run(
+    def _run_step(self, action: str, *arguments: bytes | int) -> Reply:
+        return self._destination.run(
             "restore_merge", action, self._token, self._end - self._head, *arguments
         )

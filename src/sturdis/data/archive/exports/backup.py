@@ -67,22 +67,24 @@ class ExportsBackup:
             for lag in coverage.lags
         ]
         values = {"export": export, "losses": status.held, "unstored": lags}
-        quiet = (self._loss(loss, advice) for loss in status.quiet)
+        quiet_losses = (self._convert_loss(loss, advice) for loss in status.quiet)
         result = Status(
             summary=[*_summary(status)],
             proof=status.proof,
             faults=status.faults,
-            losses=evictions.joined(self._loss(loss, advice) for loss in status.held),
+            losses=evictions.joined(self._convert_loss(loss, advice) for loss in status.held),
             notes=status.notes,
-            suspected=self._suspected(status.lacking, advice) if status.lacking else None,
-            quiet=[replace(loss, description=QUIET, is_quiet=True) for loss in quiet],
+            suspected=self._build_suspected_loss(status.lacking, advice)
+            if status.lacking
+            else None,
+            quiet=[replace(loss, description=QUIET, is_quiet=True) for loss in quiet_losses],
             stored_until_ms=coverage.stored_until_ms or None,
             advice=advice,
             values=msgspec.to_builtins(values | {"chain": None, "behind": None}),
         )
         return with_restores(result, self.store, server)
 
-    def _loss(self, loss: records.Loss, advice: Advice) -> Loss:
+    def _convert_loss(self, loss: records.Loss, advice: Advice) -> Loss:
         return Loss(
             time_ms=loss.noticed_ms or loss.export_ms,
             point=shown_time(loss.export_ms),
@@ -97,18 +99,18 @@ class ExportsBackup:
             came_back=loss.came_back,
         )
 
-    def _suspected(self, lacking: records.Loss, advice: Advice) -> Loss:
+    def _build_suspected_loss(self, missing_jobs: records.Loss, advice: Advice) -> Loss:
         description = (
-            f"this server is missing {units.counted(lacking.jobs, 'job')} from the server that was "
+            f"this server is missing {units.counted(missing_jobs.jobs, 'job')} from the server that was "
             "backed up. Restore them only if that server is gone, or they will run on both"
         )
-        loss = self._loss(lacking, advice)
+        loss = self._convert_loss(missing_jobs, advice)
         return replace(loss, kind="other server", is_certain=False, description=description)
 
     def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:
         """See `Backup.points`."""
-        earlier = max(0, len(storage.listing(self.store).times) - last) if last else 0
-        return earlier, map(_point, inventory.list_exports(self.store, last))
+        hidden_count = max(0, len(storage.listing(self.store).times) - last) if last else 0
+        return hidden_count, map(_point, inventory.list_exports(self.store, last))
 
     def ranges(self) -> Ranges:
         """See `Backup.ranges`."""
@@ -123,9 +125,9 @@ class ExportsBackup:
         listing = storage.listing(self.store)
         base_ms = max((time_ms for time_ms in listing.times if time_ms <= since_ms), default=0)
         points = []
-        for time_ms in (time_ms for time_ms in listing.accidents if time_ms >= base_ms):
-            accident = storage.read_record(self.store, time_ms, of_accident=True).accident
-            if accident and accident.kind == "restart" and accident.noticed_ms >= since_ms:
+        for time_ms in (time_ms for time_ms in listing.deletion_times if time_ms >= base_ms):
+            deletion = storage.read_record(self.store, time_ms, of_accident=True).accident
+            if deletion and deletion.kind == "restart" and deletion.noticed_ms >= since_ms:
                 points.append(shown_time(time_ms))
         return points
 
@@ -142,14 +144,16 @@ class ExportsBackup:
         from sturdis.data.archive.exports.prove import prove
 
         server = at_address(target, reads_only=True)
-        newest, proof = inventory.status(self.store).newest, None
+        newest, test_result = inventory.status(self.store).newest, None
         if newest is not None:
             with signals.unwinding():
-                proof = prove(self.store, newest, program)
+                test_result = prove(self.store, newest, program)
         problems = inventory.status(self.store, server).problems
-        values = (msgspec.to_builtins(proof) or {}) | {"differences": problems}
+        values = (msgspec.to_builtins(test_result) or {}) | {"differences": problems}
         description = (
-            "the restore test failed" if problems or proof is None else describe_proof(proof)
+            "the restore test failed"
+            if problems or test_result is None
+            else describe_proof(test_result)
         )
         return Proven(problems, description, values)
 
@@ -167,7 +171,7 @@ class ExportsBackup:
         """See `Backup.accept`."""
         losses, lines = inventory.accept(self.store, queues, point), []
         for loss in losses:
-            names = units.listed([queue.short for queue in loss.queues], 3)
+            names = units.listed([queue.short_name for queue in loss.queues], 3)
             lines.append(f"the jobs that {names} lost after {shown_time(loss.export_ms)}")
         return Accepted(lines, {"accepted": msgspec.to_builtins(losses) or None})
 
@@ -188,10 +192,10 @@ def _at_risk(status: inventory.Status) -> Iterator[str]:
     coverage = status.coverage
     lags = sorted(coverage.lags, key=lambda lag: lag.since_ms)
     for lag in lags[:SHOWN_LAGS]:
-        jobs = f"the jobs added to {lag.queue.short} in the last {_age(lag.since_ms)}"
+        jobs = f"the jobs added to {lag.queue.short_name} in the last {_age(lag.since_ms)}"
         yield f"{jobs}: {REASONS[lag.cause]}"
-    if more := len(lags[SHOWN_LAGS:]):
-        yield f"new jobs in {units.counted(more, 'more queue')} (--json lists all)"
+    if hidden_count := len(lags[SHOWN_LAGS:]):
+        yield f"new jobs in {units.counted(hidden_count, 'more queue')} (--json lists all)"
     if not coverage.compared_ms:
         yield "unknown, because the backup was not compared with its server"
     elif not lags:
@@ -240,20 +244,22 @@ def limits(record: Record, measured: Sequence[str] = ()) -> Iterator[tuple[str, 
 
     If given, `measured` replaces the estimate of the jobs at risk.
     """
-    every, window = (units.lasting(ms / 1000) for ms in (record.every_ms, record.window_ms + 499))
+    interval, window = (
+        units.lasting(ms / 1000) for ms in (record.every_ms, record.window_ms + 499)
+    )
     yield "Contents", "jobs, schedulers and queue settings, but no other keys"
     if record.is_journaled:
         window = units.lasting(record.journal_ms / 1000)
-        yield "Schedule", f"an export every {every}, and a change log in between"
+        yield "Schedule", f"an export every {interval}, and a change log in between"
     else:
-        yield "Schedule", f"an export every {every}"
+        yield "Schedule", f"an export every {interval}"
     expected = f"the jobs added in the last {window} (jobs that ran in that time may run again)"
     yield "At risk", "\n".join(measured) or expected
     if record.full_every_ms:
-        full = units.lasting(record.full_every_ms / 1000)
+        full_interval = units.lasting(record.full_every_ms / 1000)
         yield (
             "May be missing",
-            f"changes without an event, such as updateData, from the last {full}",
+            f"changes without an event, such as updateData, from the last {full_interval}",
         )
 
 

@@ -73,19 +73,23 @@ class Baseline:
         self.has_evictions = False
         """Whether keys were evicted since the last export, which events and counts do not reveal.
         """
-        self._run_ids: Sequence[str] = ()
-        self._full_ms, self._full_at = 0, 0.0
+        self._server_run_ids: Sequence[str] = ()
+        self._last_full_ms, self._last_full_monotonic = 0, 0.0
 
-    def begin(self, time_ms: int, run_ids: Sequence[str]) -> int | None:
+    def start_export(self, time_ms: int, run_ids: Sequence[str]) -> int | None:
         """Start an export and return when the last full one started, or None if this is full."""
-        is_due = 1000 * (time.monotonic() - self._full_at) >= self.full_every_ms
-        if self.file is not None and not is_due and run_ids == self._run_ids:
-            return self._full_ms
+        is_due = 1000 * (time.monotonic() - self._last_full_monotonic) >= self.full_every_ms
+        if self.file is not None and not is_due and run_ids == self._server_run_ids:
+            return self._last_full_ms
         self.close()
-        self._run_ids, self._full_ms, self._full_at = run_ids, time_ms, time.monotonic()
+        self._server_run_ids, self._last_full_ms, self._last_full_monotonic = (
+            run_ids,
+            time_ms,
+            time.monotonic(),
+        )
         return None
 
-    def keep(self, path: Path, found: Mapping[Queue, Sighting]) -> None:
+    def update(self, path: Path, found: Mapping[Queue, Sighting]) -> None:
         """Make an export file the baseline. The file is held open, so the caller may delete it."""
         self.close()
         if self.full_every_ms:
@@ -122,161 +126,172 @@ def write(
         OutputError: `output.file`.
         RefusedError: The user may not read a queue.
     """
-    tally, copied = Tally(), set[Queue]()
+    counts, copied = Tally(), set[Queue]()
     states = {
-        queue: sighting.state
-        for queue, sighting in changes.before.items()
-        if queue in changes.now and sighting.pulse.is_continued_by(changes.now[queue].pulse)
+        queue: observation.state
+        for queue, observation in changes.before.items()
+        if queue in changes.now and observation.pulse.is_continued_by(changes.now[queue].pulse)
     }
-    majors = {queue: sighting.major for queue, sighting in changes.now.items()}
+    majors = {queue: observation.major for queue, observation in changes.now.items()}
     with spill(earlier.SCHEMA) as earlier_database:
         try:
             previous_export = EarlierExport(earlier_database, previous, states)
         except BadLineError:  # a key that only looks like a job; copying would drop its line
             previous_export, states = EarlierExport(earlier_database, previous, {}), {}
-        for link, db, local_majors in masters.by_location(majors):
+        for link, db, local_majors in masters.group_by_location(majors):
             with keyspace.selected(link, db), spill(export_index.SCHEMA) as database:
                 index = Index(database, local_majors)
                 exporter = _ChangeExporter(
-                    link, local_majors, index, file, tally, progress=checkpoint
+                    link, local_majors, index, file, counts, progress=checkpoint
                 )
                 copied |= exporter.run(
                     changes, previous_export, states.keys() & local_majors.keys()
                 )
-    return tally, copied
+    return counts, copied
 
 
 class _ChangeExporter(JobExporter):
     """An exporter that copies unchanged jobs from the previous export."""
 
-    _earlier: EarlierExport
-    _known: set[Queue]
+    _previous_export: EarlierExport
+    _reusable_queues: set[Queue]
     """The queues that can be copied from the previous export."""
-    _idle: set[Queue]
+    _idle_queues: set[Queue]
     _db: int
 
     def run(self, changes: Changes, old: EarlierExport, known: set[Queue]) -> set[Queue]:
         """Write the queues, and return the idle ones, which were copied without a read."""
-        self._earlier, self._known = old, known
-        self._idle = {queue for queue in known if queue in changes.idle}
+        self._previous_export, self._reusable_queues = old, known
+        self._idle_queues = {queue for queue in known if queue in changes.idle}
         self._db = changes.now[next(iter(self.majors))].state.db
-        for queue in self._idle:
+        for queue in self._idle_queues:
             self._record_idle(queue)
-        if changed := [queue for queue in self.majors if queue not in self._idle]:
+        if changed := [queue for queue in self.majors if queue not in self._idle_queues]:
             self.scan(changed, KEYS_A_STEP)
         # Compare all queues before writing, since a changed child in any queue invalidates its
         # parent.
-        for queue in known - self._idle:
-            self._compare(queue, changes)
+        for queue in known - self._idle_queues:
+            self._detect_changed_jobs(queue, changes)
         export_run.write_jobs(self)
         for queue in self.majors:
-            if queue in self._idle:
+            if queue in self._idle_queues:
                 self._copy_references(queue)
             else:
                 export_run.write_references(self, queue, self._copy_unchanged)
-        return self._idle
+        return self._idle_queues
 
     def _record_idle(self, queue: Queue) -> None:
-        self._earlier.see_all(queue)
-        for rank, (job, state) in enumerate(self._earlier.jobs(queue)):
+        self._previous_export.mark_all_unmoved(queue)
+        for rank, (job, state) in enumerate(self._previous_export.iter_jobs(queue)):
             if state in LISTS:
-                self.index.rank(queue, state, [(job, rank)])
+                self.index.record_ranks(queue, state, [(job, rank)])
             else:
                 self.index.add(queue, [job])
-        self.index.add_names(queue, Role.DEDUPLICATION.value, self._deduplication_keys(queue))
+        self.index.add_names(
+            queue, Role.DEDUPLICATION.value, self._get_deduplication_offsets(queue)
+        )
 
-    def _deduplication_keys(self, queue: Queue) -> dict[bytes, int]:
-        keys = self._earlier.offsets(queue, "key")
+    def _get_deduplication_offsets(self, queue: Queue) -> dict[bytes, int]:
+        keys = self._previous_export.get_offsets(queue, "key")
         return {suffix: offset for suffix, offset in keys.items() if suffix.startswith(b"de:")}
 
     def record_jobs(self, queue: Queue, ids: Sequence[bytes]) -> None:
         """Record the jobs whose hashes exist, since state lists can contain deleted job IDs."""
         super().record_jobs(queue, ids)
-        if queue in self._known:
-            self._earlier.see_keys(queue, ids)
+        if queue in self._reusable_queues:
+            self._previous_export.mark_keys_present(queue, ids)
 
     def record_ambiguous(self, queue: Queue, suffixes: Sequence[bytes]) -> None:
         """Classify ambiguous keys from the previous export, and ask the server about the rest."""
-        if queue not in self._known:
+        if queue not in self._reusable_queues:
             super().record_ambiguous(queue, suffixes)
             return
-        unexplained = []
+        unknown_suffixes = []
         for suffix in suffixes:
-            if self._earlier.has_job(queue, suffix):
+            if self._previous_export.has_job(queue, suffix):
                 self.record_jobs(queue, [suffix])
-            elif self._earlier.offset(queue, "key", suffix) is not None:
+            elif self._previous_export.get_offset(queue, "key", suffix) is not None:
                 self.index.add_names(queue, Role.DEDUPLICATION.value, [suffix])
-            elif not self._earlier.has_part(queue, suffix):
-                unexplained.append(suffix)
+            elif not self._previous_export.has_part(queue, suffix):
+                unknown_suffixes.append(suffix)
         # A job's first log line or first child creates a key but no event.
-        parts = filter(None, map(layout.as_job_key, unexplained))
+        parts = filter(None, map(layout.as_job_key, unknown_suffixes))
         self._mark_changed(queue, [part.owner for part in parts])
-        super().record_ambiguous(queue, unexplained)
+        super().record_ambiguous(queue, unknown_suffixes)
 
     def _mark_changed(self, queue: Queue, ids: Collection[bytes]) -> None:
-        self._earlier.mark_changed(self._db, [queue.key(job) for job in ids])
+        self._previous_export.mark_changed(self._db, [queue.key(job) for job in ids])
 
-    def _compare(self, queue: Queue, changes: Changes) -> None:
+    def _detect_changed_jobs(self, queue: Queue, changes: Changes) -> None:
         """Mark the jobs of a queue that have a new event, or a new state or score."""
 
         def record(state: str, ranked: Ranked) -> None:
             pairs = [*ranked]
-            self.index.rank(queue, state, pairs)
-            self._earlier.see(queue, state, [(job, None) for job, _rank in pairs])
+            self.index.record_ranks(queue, state, pairs)
+            self._previous_export.record_current_state(
+                queue, state, [(job, None) for job, _rank in pairs]
+            )
 
-        before, now = changes.before[queue].state, changes.now[queue].state
+        before, current = changes.before[queue].state, changes.now[queue].state
         self._mark_changed(queue, changes.published.get(queue, ()))
-        last = now.before.last_event
+        last = current.before.last_event
         has_all_events = queue in changes.published or self._read_events(queue, before, last)
         if not (self.walk_lists(queue, record) and has_all_events):
-            self._earlier.mark_all_changed(queue)
+            self._previous_export.mark_all_changed(queue)
             return
-        for state in (name for name in SCORED if now.counts.get(name)):
+        for state in (name for name in SCORED if current.counts.get(name)):
             for page in lists.places(self.link, queue, state, lists.PAGE):
-                self._earlier.see(queue, state, [(job, float(page[job])) for job in page])
+                self._previous_export.record_current_state(
+                    queue, state, [(job, float(page[job])) for job in page]
+                )
         self._compare_deduplication(queue)
 
     def _read_events(self, queue: Queue, before: QueueState, last: str) -> bool:
         """Mark jobs with new events as changed. Return False if any events were trimmed."""
-        ends = (before.before.last_event, before.progress.last_event)
-        if not events.holds(self.link, queue, *ends):
+        boundary_ids = (before.before.last_event, before.progress.last_event)
+        if not events.holds(self.link, queue, *boundary_ids):
             return False
         for event in events.read(self.link, queue, before.before.last_event, last):
             if event.job is not None:
                 self._mark_changed(queue, [event.job])
-        return events.holds(self.link, queue, *ends)  # it may have been trimmed meanwhile
+        return events.holds(self.link, queue, *boundary_ids)  # it may have been trimmed meanwhile
 
     def _compare_deduplication(self, queue: Queue) -> None:
         """Mark the jobs that have lost their deduplication key, which leaves no event."""
-        keys = [*self._deduplication_keys(queue).items()]
+        keys = [*self._get_deduplication_offsets(queue).items()]
         for start in range(0, len(keys), lists.PAGE):
             page = keys[start : start + lists.PAGE]
             (reply,) = ask(self.link, [("MGET", *(queue.key(suffix) for suffix, _offset in page))])
             owners = reply if isinstance(reply, tuple) else (None,) * len(page)
             for (_suffix, offset), owner in zip(page, owners, strict=True):
-                if owner != (job := to_bytes(self._earlier.line(offset, KeyLine).values[0])):
+                if owner != (
+                    job := to_bytes(self._previous_export.read_line(offset, KeyLine).values[0])
+                ):
                     self._mark_changed(queue, [job])
 
     def rank_lists(self, queue: Queue) -> None:
         """Walk only the lists that `run` has not ranked yet."""
-        if queue not in self._known:
+        if queue not in self._reusable_queues:
             super().rank_lists(queue)
 
     def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
         """Yield the jobs in the order of `ids`, and read only those that may have changed."""
-        is_known = queue in self._known
-        offsets = [self._earlier.unchanged_at(queue, job) if is_known else None for job in ids]
+        is_known = queue in self._reusable_queues
+        offsets = [
+            self._previous_export.get_unchanged_offset(queue, job) if is_known else None
+            for job in ids
+        ]
         changed_ids = [job for job, offset in zip(ids, offsets, strict=True) if offset is None]
-        fresh_jobs = chain.from_iterable(self._read_again(queue, changed_ids))
-        upcoming = next(fresh_jobs, None)
+        fresh_jobs = chain.from_iterable(self._reread_jobs(queue, changed_ids))
+        next_job = next(fresh_jobs, None)
         batch: list[ReadJob] = []
         size = 0
         for job, offset in zip(ids, offsets, strict=True):
             if offset is not None:
-                batch.append(_as_read(self._earlier.line(offset, JobLine)))
-            elif upcoming is not None and upcoming.id == job:
-                batch.append(upcoming)
-                upcoming = next(fresh_jobs, None)
+                batch.append(_as_read(self._previous_export.read_line(offset, JobLine)))
+            elif next_job is not None and next_job.id == job:
+                batch.append(next_job)
+                next_job = next(fresh_jobs, None)
             else:  # the job was deleted meanwhile
                 continue
             size += sum(map(len, batch[-1].fields.values()))
@@ -286,19 +301,19 @@ class _ChangeExporter(JobExporter):
         if batch:
             yield batch
 
-    def _read_again(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
+    def _reread_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[ReadJob]]:
         if ids:  # e.g. a flow's child that was added during the export
-            self._idle.discard(queue)
+            self._idle_queues.discard(queue)
         self._mark_changed(queue, ids)
         for jobs in super().read_jobs(queue, ids):
             parents = (job.fields.get("parentKey") for job in jobs)
-            self._earlier.mark_changed(self._db, map(to_bytes, filter(None, parents)))
+            self._previous_export.mark_changed(self._db, map(to_bytes, filter(None, parents)))
             yield jobs
 
     def _copy_references(self, queue: Queue) -> None:
         for kind in ("scheduler", "key", "queue"):
-            for offset in self._earlier.offsets(queue, kind).values():
-                self._copy(self._earlier.line(offset, QueuePart))
+            for offset in self._previous_export.get_offsets(queue, kind).values():
+                self._copy(self._previous_export.read_line(offset, QueuePart))
 
     def _copy(self, line: QueuePart) -> None:
         self.file.write([replace(line, file=self.file.name)])
@@ -306,14 +321,16 @@ class _ChangeExporter(JobExporter):
 
     def _copy_unchanged(self, queue: Queue, role: Role, names: Sequence[bytes]) -> Sequence[bytes]:
         """Copy the schedulers or deduplication keys of unchanged jobs, and return the others."""
-        if queue not in self._known:
+        if queue not in self._reusable_queues:
             return names
         is_scheduler = role is Role.SCHEDULER
         due = due_times(self.link, queue, names) if is_scheduler else {}
         uncopied = []
         for name in names:
-            offset = self._earlier.offset(queue, "scheduler" if is_scheduler else "key", name)
-            line = None if offset is None else self._earlier.line(offset, QueuePart)
+            offset = self._previous_export.get_offset(
+                queue, "scheduler" if is_scheduler else "key", name
+            )
+            line = None if offset is None else self._previous_export.read_line(offset, QueuePart)
             jobs: list[bytes] = []
             if isinstance(line, SchedulerLine) and line.next == str(due.get(name)):
                 jobs = [*layout.next_job_ids(name, due[name])]
@@ -321,7 +338,9 @@ class _ChangeExporter(JobExporter):
                 line.expires and line.expires <= clock.now_ms()
             ):
                 jobs = [to_bytes(line.values[0])]
-            if line and any(self._earlier.unchanged_at(queue, job) is not None for job in jobs):
+            if line and any(
+                self._previous_export.get_unchanged_offset(queue, job) is not None for job in jobs
+            ):
                 self._copy(line)
             else:
                 uncopied.append(name)

@@ -38,35 +38,39 @@ def compare(
     store: Store, listing: Listing, newest: Record, server: Reached, *, is_routine: bool
 ) -> Comparison:
     """Compare the newest export and its journal with a server; see `inventory.status`."""
-    compared = Comparison(retention.recorded(newest, listing))
+    result = Comparison(retention.recorded(newest, listing))
     with (
-        server.link() as link,
-        scripts.allowed(link, f"{server.name} refuses to show its queues"),
-        Masters(link) as masters,
+        server.link() as conn,
+        scripts.allowed(conn, f"{server.name} refuses to show its queues"),
+        Masters(conn) as masters,
     ):
-        paired = live.pair_with(masters, server.sentinels, newest)
-        if not paired.pairing.is_source:
+        paired_server = live.pair_with(masters, server.sentinels, newest)
+        if not paired_server.pairing.is_source:
             message = f"the exports are from {newest.sources[0]}, not from this server"
-            compared.faults.append(Fault("other_server", message))
-            absent = () if is_routine else _since(store, newest, paired, []).losses
-            open_losses = (loss for loss in absent if not (loss.is_made_up or loss.is_finished))
-            compared.lacking = next(open_losses, None)
-            return compared
-        if (db := newest.server.db) not in (None, server.address.named_db):
+            result.faults.append(Fault("other_server", message))
+            missing_losses = () if is_routine else _since(store, newest, paired_server, []).losses
+            open_losses = (
+                loss for loss in missing_losses if not (loss.is_made_up or loss.is_finished)
+            )
+            result.lacking = next(open_losses, None)
+            return result
+        if (db := newest.server.db) not in (None, server.address.explicit_db):
             message = f"the exports cover only database {db} of this server"
-            if server.address.named_db is None:
-                compared.notes.append(message)
+            if server.address.explicit_db is None:
+                result.notes.append(message)
             else:
-                compared.faults.append(Fault("other_server", message))
+                result.faults.append(Fault("other_server", message))
         live.require_complete([*masters.failures.values()])
-        recent = Findings() if is_routine else _since(store, newest, paired, compared.faults)
-        checked = losses.with_returns(store, listing, newest, paired)
-        settled = replace(newest, losses=recent.settle(checked, checked))
-        compared.losses = retention.recorded(settled, listing, recent.losses)
-        compared.missed = recent.missed
-        if recent.coverage.compared_ms:
-            compared.coverage = _with_new_queues(recent.coverage, newest, masters)
-    return compared
+        findings = Findings() if is_routine else _since(store, newest, paired_server, result.faults)
+        checked_losses = losses.with_returns(store, listing, newest, paired_server)
+        updated_record = replace(
+            newest, losses=findings.reconcile_losses(checked_losses, checked_losses)
+        )
+        result.losses = retention.recorded(updated_record, listing, findings.losses)
+        result.missed = findings.missed
+        if findings.coverage.compared_ms:
+            result.coverage = _with_new_queues(findings.coverage, newest, masters)
+    return result
 
 
 def _since(store: Store, newest: Record, server: live.Paired, faults: list[Fault]) -> Findings:
@@ -83,12 +87,14 @@ def _since(store: Store, newest: Record, server: live.Paired, faults: list[Fault
 
 def _with_new_queues(coverage: Coverage, newest: Record, masters: Masters) -> Coverage:
     """Add lag entries for queues that have unfinished jobs but are not backed up yet."""
-    new = []
+    new_snapshots = []
     for snapshot in discovery.find(masters)[0]:
         queue = snapshot.queue
         db = masters.entry.db if queue.db is None else queue.db
         is_stored = Queue(queue.prefix, queue.name, db or None) in coverage.queues
         if not is_stored and newest.server.db in (None, db) and unfinished(snapshot.counts):
-            new.append(snapshot)
-    lags = [lag.of_new_queue(state, newest) for state in live.states_of(masters, new).values()]
+            new_snapshots.append(snapshot)
+    lags = [
+        lag.of_new_queue(state, newest) for state in live.states_of(masters, new_snapshots).values()
+    ]
     return replace(coverage, lags=[*coverage.lags, *lags])

@@ -58,19 +58,21 @@ def of_a_day(full: Record) -> Cost:
     """Estimate the commands per day from the record of a full export."""
     exports = DAY_MS / max(1, full.next_ms - full.time_ms)
     full_exports = min(exports, DAY_MS / full.full_every_ms) if full.full_every_ms else exports
-    eventless = [] if full.is_journaled else _of_bull(full)  # always read
-    fixed = OF_EACH_MASTER * full.masters + OF_BUSY_QUEUE * len(eventless)
-    fixed += OF_CHANGED_JOB * sum(state.jobs for state in eventless)
+    bull_queues = [] if full.is_journaled else _of_bull(full)  # always read
+    fixed = OF_EACH_MASTER * full.masters + OF_BUSY_QUEUE * len(bull_queues)
+    fixed += OF_CHANGED_JOB * sum(state.jobs for state in bull_queues)
 
     journal = _of_journal(full)
 
-    def total(of_queue: int, of_jobs: float, of_journal: int) -> float:
-        incremental = fixed + of_queue * (len(full.queues) - len(eventless)) + of_jobs
+    def total(per_queue: int, job_commands: float, journal_commands: int) -> float:
+        incremental = fixed + per_queue * (len(full.queues) - len(bull_queues)) + job_commands
         per_export = min(full.commands, incremental)
-        return full_exports * full.commands + (exports - full_exports) * per_export + of_journal
+        return (
+            full_exports * full.commands + (exports - full_exports) * per_export + journal_commands
+        )
 
     # Keys and IDs are listed in batches of several thousand.
-    return Cost.of(
+    return Cost.from_estimates(
         total(OF_IDLE_QUEUE, full.jobs / 10_000, journal.idle),
         total(OF_BUSY_QUEUE, full.jobs / 1_000, journal.busy),
     )
@@ -90,9 +92,9 @@ def _of_journal(record: Record) -> Cost:
     pace, day = _pace(record), DAY_MS / 1000
     polls = record.masters * day / pace.look_seconds
     counts = len(record.queues) * day / max(COUNT_SECONDS, pace.look_seconds)
-    of_read = OF_READ * record.masters + OF_READ_QUEUE * len(record.queues)
-    of_looks = OF_LOOK * polls + OF_LOOKED_QUEUE * len(record.queues) * day / pace.look_seconds
-    busy = of_read * day / pace.read_seconds + of_looks + OF_COUNT * counts
+    per_read = OF_READ * record.masters + OF_READ_QUEUE * len(record.queues)
+    poll_commands = OF_LOOK * polls + OF_LOOKED_QUEUE * len(record.queues) * day / pace.look_seconds
+    busy = per_read * day / pace.read_seconds + poll_commands + OF_COUNT * counts
     # With Bull, each poll also checks the subscription and the memory available for its messages.
     idle = polls * (3 if _of_bull(record) else 1) + record.masters * DAY_MS / BLOCK_MS
     return Cost(round(idle), round(busy))

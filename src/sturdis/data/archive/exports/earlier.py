@@ -62,8 +62,8 @@ class EarlierExport:
     def __init__(
         self, database: sqlite3.Connection, file: BinaryIO, states: Mapping[Queue, QueueState]
     ) -> None:
-        self._database, self._run, self._file = database, database.execute, file
-        self._numbers = {queue: number for number, queue in enumerate(states)}
+        self._database, self._execute, self._file = database, database.execute, file
+        self._queue_ids = {queue: number for number, queue in enumerate(states)}
         self._dbs = {queue: state.db for queue, state in states.items()}
         names = {(state.prefix, state.queue, state.db): queue for queue, state in states.items()}
         offset = file.seek(0)
@@ -85,67 +85,69 @@ class EarlierExport:
             self._add_part(queue, layout.SCHEDULED + name)
         elif isinstance(line, KeyLine):
             name = to_bytes(line.key)
-        row = (self._numbers[queue], line.kind, name, offset)
-        self._run("INSERT OR IGNORE INTO others VALUES (?, ?, ?, ?)", row)
+        row = (self._queue_ids[queue], line.kind, name, offset)
+        self._execute("INSERT OR IGNORE INTO others VALUES (?, ?, ?, ?)", row)
 
     def _add_job(self, queue: Queue, job: JobLine, offset: int) -> None:
         name = to_bytes(job.id)
-        db, key = self._key(queue, name)
+        db, key = self._make_key(queue, name)
         score = float(job.place) if job.state in SCORED else None
         # A running job updates its data and writes its log without an event.
         flags = (job.state == ORPHANED, job.state == "active")
-        row = (db, key, self._numbers[queue], name, offset, job.state, score, *flags)
-        self._run(
+        row = (db, key, self._queue_ids[queue], name, offset, job.state, score, *flags)
+        self._execute(
             "INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, 0, ?)", (*row, job.rank)
         )
         for part, suffix in MORE.items():
             if getattr(job, part):
                 self._add_part(queue, name + suffix)
         for child in job.dependencies:
-            row_of_child = (db, key, to_bytes(child))
-            self._run("INSERT OR REPLACE INTO children VALUES (?, ?, ?, 1)", row_of_child)
+            child_row = (db, key, to_bytes(child))
+            self._execute("INSERT OR REPLACE INTO children VALUES (?, ?, ?, 1)", child_row)
         if parent := job.fields.get("parentKey"):  # even a finished child: it can be retried
-            self._run(
+            self._execute(
                 "INSERT OR IGNORE INTO children VALUES (?, ?, ?, 0)", (db, to_bytes(parent), key)
             )
 
     def _add_part(self, queue: Queue, suffix: bytes) -> None:
-        self._run("INSERT OR IGNORE INTO parts VALUES (?, ?)", self._key(queue, suffix))
+        self._execute("INSERT OR IGNORE INTO parts VALUES (?, ?)", self._make_key(queue, suffix))
 
-    def _key(self, queue: Queue, suffix: bytes) -> tuple[int, bytes]:
+    def _make_key(self, queue: Queue, suffix: bytes) -> tuple[int, bytes]:
         return self._dbs[queue], queue.key(suffix)
 
     def has_job(self, queue: Queue, job: bytes) -> bool:
         """Return whether the export contains a job with the given ID."""
         query = "SELECT 1 FROM jobs WHERE db = ? AND key = ?"
-        return self._run(query, self._key(queue, job)).fetchone() is not None
+        return self._execute(query, self._make_key(queue, job)).fetchone() is not None
 
     def has_part(self, queue: Queue, suffix: bytes) -> bool:
         """Return whether a key was a scheduler's hash or a job's extra key, such as its log."""
         query = "SELECT 1 FROM parts WHERE db = ? AND key = ?"
-        return self._run(query, self._key(queue, suffix)).fetchone() is not None
+        return self._execute(query, self._make_key(queue, suffix)).fetchone() is not None
 
-    def jobs(self, queue: Queue) -> Iterator[tuple[bytes, str]]:
+    def iter_jobs(self, queue: Queue) -> Iterator[tuple[bytes, str]]:
         """Yield the ids and states of a queue's jobs, in the order of its lists."""
         query = "SELECT id, state FROM jobs WHERE queue = ? ORDER BY rank, at"
-        return self._run(query, (self._numbers[queue],))
+        return self._execute(query, (self._queue_ids[queue],))
 
-    def see_all(self, queue: Queue) -> None:
+    def mark_all_unmoved(self, queue: Queue) -> None:
         """Mark all jobs in a queue as still present and in their previous state."""
         query = "UPDATE jobs SET has_key = 1, is_in_place = 1 WHERE queue = ?"
-        self._run(query, (self._numbers[queue],))
+        self._execute(query, (self._queue_ids[queue],))
 
-    def see_keys(self, queue: Queue, ids: Iterable[bytes]) -> None:
+    def mark_keys_present(self, queue: Queue, ids: Iterable[bytes]) -> None:
         """Record that the given jobs' keys still exist."""
-        rows = [self._key(queue, job) for job in ids]
+        rows = [self._make_key(queue, job) for job in ids]
         self._database.executemany("UPDATE jobs SET has_key = 1 WHERE db = ? AND key = ?", rows)
 
-    def see(self, queue: Queue, state: str, places: Iterable[tuple[bytes, float | None]]) -> None:
+    def record_current_state(
+        self, queue: Queue, state: str, places: Iterable[tuple[bytes, float | None]]
+    ) -> None:
         """Record the jobs that are in a state now, each with its score if it has one."""
         states = ("waiting", "paused") if state in ("waiting", "paused") else (state, state)
         self._database.executemany(
             "UPDATE jobs SET is_in_place = state IN (?, ?) AND score IS ? WHERE db = ? AND key = ?",
-            [(*states, score, *self._key(queue, job)) for job, score in places],
+            [(*states, score, *self._make_key(queue, job)) for job, score in places],
         )
 
     def mark_changed(self, db: int, keys: Iterable[bytes]) -> None:
@@ -155,25 +157,25 @@ class EarlierExport:
 
     def mark_all_changed(self, queue: Queue) -> None:
         """Record that all jobs of a queue must be read again."""
-        self._run("UPDATE jobs SET has_changed = 1 WHERE queue = ?", (self._numbers[queue],))
+        self._execute("UPDATE jobs SET has_changed = 1 WHERE queue = ?", (self._queue_ids[queue],))
 
-    def unchanged_at(self, queue: Queue, job: bytes) -> int | None:
+    def get_unchanged_offset(self, queue: Queue, job: bytes) -> int | None:
         """Return a job's file offset, or None if the job or a child may have changed."""
-        row = self._run(_UNCHANGED, self._key(queue, job)).fetchone()
+        row = self._execute(_UNCHANGED, self._make_key(queue, job)).fetchone()
         return int(row[0]) if row else None
 
-    def offset(self, queue: Queue, kind: str, name: bytes) -> int | None:
+    def get_offset(self, queue: Queue, kind: str, name: bytes) -> int | None:
         """Return the file offset of a scheduler or key, or None if it is not in the export."""
         query = "SELECT at FROM others WHERE queue = ? AND kind = ? AND name = ?"
-        row = self._run(query, (self._numbers[queue], kind, name)).fetchone()
+        row = self._execute(query, (self._queue_ids[queue], kind, name)).fetchone()
         return int(row[0]) if row else None
 
-    def offsets(self, queue: Queue, kind: str) -> dict[bytes, int]:
+    def get_offsets(self, queue: Queue, kind: str) -> dict[bytes, int]:
         """Return the offsets of a queue's "scheduler", "key" or "queue" lines, by name."""
         query = "SELECT name, at FROM others WHERE queue = ? AND kind = ?"
-        return dict(self._run(query, (self._numbers[queue], kind)))
+        return dict(self._execute(query, (self._queue_ids[queue], kind)))
 
-    def line(self, at: int, kind: type[_Line]) -> _Line:
+    def read_line(self, at: int, kind: type[_Line]) -> _Line:
         """Return the line at an offset."""
         self._file.seek(at)
         line = export_format.decode(self._file.readline(), "the previous export")

@@ -114,7 +114,7 @@ def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterat
 
 def _damaged_since_exports(store: Store, listing: Listing) -> Iterator[Stored]:
     """Yield the damaged bulk deletion files and change log segments."""
-    for time_ms in listing.accidents:
+    for time_ms in listing.deletion_times:
         try:
             deque(storage.read(store, storage.read_record(store, time_ms, of_accident=True)), 0)
         except ArchiveError as error:
@@ -173,31 +173,37 @@ def status(store: Store, server: Reached | None = None, *, is_routine: bool = Fa
         ArchiveError: `archive.store`.
         TargetError: Not all queues of the server can be read.
     """
-    listing, proof = storage.listing(store), segments.last_proof(store)
+    listing, restore_test = storage.listing(store), segments.last_proof(store)
     newest = _describe(store, listing, listing.times[-1]) if listing.times else None
     faults = [Fault("damaged", problem) for problem in newest.problems] if newest else [_EMPTY]
     if newest is None or (record := newest.record) is None:
-        return Status(None, proof, tuple(fault.message for fault in faults), faults=tuple(faults))
+        return Status(
+            None, restore_test, tuple(fault.message for fault in faults), faults=tuple(faults)
+        )
     exporter = lease.read(store) or ArchiverRecord()
     target = exporter.target or "TARGET"
-    hints = Advice.of(str(store), server) if server else Advice(str(store), target)
-    compared = Comparison(retention.recorded(record, listing))
+    hints = Advice.from_server(str(store), server) if server else Advice(str(store), target)
+    comparison = Comparison(retention.recorded(record, listing))
     if server is not None:
-        compared = compare(store, listing, record, server, is_routine=is_routine)
+        comparison = compare(store, listing, record, server, is_routine=is_routine)
     last_segments = journal.stored_since(store, record.time_ms)
     last_ms = journal.time_of(max(last_segments, default="")) or 0
     reported_ms = max(record.time_ms + record.took_ms, last_ms)
     has_stopped = journal.has_stopped(store, last_segments)
-    delay = _delay(record, reported_ms, compared.coverage, has_stopped=has_stopped)
-    faults += (*filter(None, [delay]), *compared.faults, *_failures(record, proof, exporter, hints))
-    held = retention.undecided(compared.losses, listing)
+    delay = _delay(record, reported_ms, comparison.coverage, has_stopped=has_stopped)
+    faults += (
+        *filter(None, [delay]),
+        *comparison.faults,
+        *_failures(record, restore_test, exporter, hints),
+    )
+    open_losses = retention.undecided(comparison.losses, listing)
     problems = [str(fault) for fault in faults]
-    alarms = (loss for loss in held if loss.is_major)
-    problems += (describe_loss(loss, store, hints.target, hints.options) for loss in alarms)
-    notes = (*compared.notes, *_recent_gaps((*record.missed, *compared.missed)))
+    major_losses = (loss for loss in open_losses if loss.is_major)
+    problems += (describe_loss(loss, store, hints.target, hints.options) for loss in major_losses)
+    notes = (*comparison.notes, *_recent_gaps((*record.missed, *comparison.missed)))
     return Status(
-        record, proof, tuple(problems), held, hints, notes, compared.lacking, tuple(faults),
-        retention.quiet_parts(compared.losses, listing), compared.coverage, reported_ms,
+        record, restore_test, tuple(problems), open_losses, hints, notes, comparison.lacking, tuple(faults),
+        retention.quiet_parts(comparison.losses, listing), comparison.coverage, reported_ms,
     )  # fmt: skip
 
 
@@ -214,12 +220,12 @@ def _delay(
     if (has_stopped and not is_restarting) or (
         newest.is_journaled and journal.is_overdue(reported_ms)
     ):
-        how = "the backup process was stopped" if has_stopped else "the change log ends"
+        reason = "the backup process was stopped" if has_stopped else "the change log ends"
         return Fault(
-            "no_archiver", f"{how} at {shown_time(reported_ms)}, so later jobs are not backed up"
+            "no_archiver", f"{reason} at {shown_time(reported_ms)}, so later jobs are not backed up"
         )
-    if late := [lag.queue.short for lag in coverage.lags if lag.is_late]:
-        message = f"the events of {units.listed(late, 3)} are not being backed up"
+    if late_queues := [lag.queue.short_name for lag in coverage.lags if lag.is_late]:
+        message = f"the events of {units.listed(late_queues, 3)} are not being backed up"
         return Fault(
             "behind", message, "check that the backup process is running, and read its log"
         )
@@ -227,7 +233,7 @@ def _delay(
 
 
 def _failures(
-    newest: Record, proof: Proof | None, exporter: ArchiverRecord, hints: Advice
+    newest: Record, restore_test: Proof | None, exporter: ArchiverRecord, hints: Advice
 ) -> Iterator[Fault]:
     """Yield faults for incomplete or failed exports, and failed or overdue restore tests."""
     if exporter.unread:
@@ -235,10 +241,12 @@ def _failures(
         yield Fault("behind", message)
     if exporter.failure and exporter.failed_ms > newest.time_ms:
         yield Fault("behind", f"the last export failed: {exporter.failure}")
-    if exporter.proofs and (unproven := exporter.proofs.problem(proof, clock.now_ms())):
-        yield Fault("unproven", unproven, hints.to_prove())
-    if proof is not None and proof.differences:
-        yield Fault("unproven", f"the last restore test failed: {proof.differences[0]}")
+    if exporter.proofs and (
+        test_problem := exporter.proofs.describe_problem(restore_test, clock.now_ms())
+    ):
+        yield Fault("unproven", test_problem, hints.suggest_restore_test())
+    if restore_test is not None and restore_test.differences:
+        yield Fault("unproven", f"the last restore test failed: {restore_test.differences[0]}")
 
 
 def _recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:
@@ -248,8 +256,8 @@ def _recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:
     for gap in (gap for gap in missed if gap.until_ms > clock.now_ms() - NOTED_MS):
         index = latest.get((gap.queue, gap.cause))
         if index is not None and gap.since_ms - merged[index].until_ms < JOINED_MS:
-            before = merged[index]
-            merged[index] = replace(gap, since_ms=before.since_ms, keys=before.keys + gap.keys)
+            previous = merged[index]
+            merged[index] = replace(gap, since_ms=previous.since_ms, keys=previous.keys + gap.keys)
         else:
             latest[gap.queue, gap.cause] = len(merged)
             merged.append(gap)
@@ -283,9 +291,9 @@ def describe_loss(
 
 def advice(loss: Loss, store: Store, target: str, options: Sequence[str] = ()) -> str:
     """Return the commands to restore a loss into `target` or acknowledge it."""
-    only = loss.queues if loss.is_partly_accepted or not loss.is_major else ()
+    queue_filter = loss.queues if loss.is_partly_accepted or not loss.is_major else ()
     target = lost_jobs.target_for(target, loss.queues)
-    return lost_jobs.advice(str(store), shown_time(loss.export_ms), target, only, options)
+    return lost_jobs.advice(str(store), shown_time(loss.export_ms), target, queue_filter, options)
 
 
 def accept(store: Store, queues: Sequence[str] = (), point: str | None = None) -> Sequence[Loss]:
@@ -296,13 +304,17 @@ def accept(store: Store, queues: Sequence[str] = (), point: str | None = None) -
     """
     listing, accepted = storage.listing(store), []
     newest = next(storage.newest_first(store, listing.times), None)
-    recorded = [*retention.recorded(newest, listing)] if newest else []
-    lost_jobs.require_point(point, [shown_time(loss.export_ms) for loss in recorded])
-    recorded = [loss for loss in recorded if point in (None, shown_time(loss.export_ms))]
-    missing = [(loss, retention.missing(loss, listing)) for loss in recorded]
-    chosen = lost_jobs.chosen((queue for _loss, names in missing for queue in names), queues)
+    recorded_losses = [*retention.recorded(newest, listing)] if newest else []
+    lost_jobs.require_point(point, [shown_time(loss.export_ms) for loss in recorded_losses])
+    recorded_losses = [
+        loss for loss in recorded_losses if point in (None, shown_time(loss.export_ms))
+    ]
+    missing = [(loss, retention.missing(loss, listing)) for loss in recorded_losses]
+    requested_queues = lost_jobs.chosen(
+        (queue for _loss, names in missing for queue in names), queues
+    )
     for loss, missing_queues in missing:
-        selected = [queue for queue in missing_queues if queue in chosen or not queues]
+        selected = [queue for queue in missing_queues if queue in requested_queues or not queues]
         for suffix in map(records.acceptance, selected) if queues else (ACCEPTED,):
             with suppress(ExistsError):
                 store.create(records.object_name(loss.export_ms, suffix), b"")
@@ -329,20 +341,20 @@ def prune(
     listing = storage.listing(store)
     undecryptable = unreadable(store, retention.expired(listing, since_ms, ()))
     listing = storage.openable(store, listing)
-    earlier = [time_ms for time_ms in listing.times if time_ms <= since_ms]
-    if not earlier:
+    older_times = [time_ms for time_ms in listing.times if time_ms <= since_ms]
+    if not older_times:
         return Expired(since_ms, (), 0, kept=undecryptable), ()
     open_losses = retention.held(storage.read_record(store, listing.times[-1]), listing)
-    pinning = tuple(loss for loss in open_losses if loss.export_ms < earlier[-1])
-    names = retention.expired(listing, since_ms, [loss.export_ms for loss in pinning])
-    needed_segments = journal.since(listing.sizes, earlier[-1])
+    pinning_losses = tuple(loss for loss in open_losses if loss.export_ms < older_times[-1])
+    names = retention.expired(listing, since_ms, [loss.export_ms for loss in pinning_losses])
+    needed_segments = journal.since(listing.sizes, older_times[-1])
     names += tuple(sorted({*journal.since(listing.sizes, 0)}.difference(needed_segments)))
     expired = Expired(
         since_ms, names, sum(listing.sizes[name] for name in names), kept=undecryptable
     )
     if names and not dry_run:
-        deque(storage.read(store, storage.read_record(store, earlier[-1])), maxlen=0)
+        deque(storage.read(store, storage.read_record(store, older_times[-1])), maxlen=0)
         agree(expired)
         for name in names:
             store.remove(name)
-    return expired, pinning
+    return expired, pinning_losses

@@ -77,9 +77,9 @@ class Paired(Struct, frozen=True):
     @contextmanager
     def select(self, exported: Queue) -> Iterator[tuple[Link, Queue]]:
         """Select the database for an exported queue, and yield the connection and live queue."""
-        db = self.pairing.compared_in(exported.db or 0)
+        db = self.pairing.get_comparison_db(exported.db or 0)
         queue = Queue(exported.prefix, exported.name, None if db == self.masters.entry.db else db)
-        with keyspace.selected(link := self.masters.link_of(queue), queue.db):
+        with keyspace.selected(link := self.masters.get_connection(queue), queue.db):
             yield link, queue
 
 
@@ -96,7 +96,7 @@ def pair_with(
         *_sentinel_names(sentinels),
         *(known_run_ids or run_ids(masters)),
     }
-    server = Server(frozenset(names), masters.entry.address.named_db)
+    server = Server(frozenset(names), masters.entry.address.explicit_db)
     databases = {queue.db or 0 for queue in chosen or newest.queue_names}
     return Paired(masters, pair(newest.server, databases, server))
 
@@ -118,8 +118,10 @@ def states_of(masters: Masters, snapshots: Sequence[QueueSnapshot]) -> dict[Queu
     """Return the states of queues that were just found."""
     by_queue: dict[Queue, QueueState] = {}
     for snapshot in snapshots:
-        with keyspace.selected(link := masters.link_of(snapshot.queue), snapshot.queue.db):
-            by_queue[snapshot.queue] = _state(link, snapshot, masters.name_of(snapshot.queue))
+        with keyspace.selected(link := masters.get_connection(snapshot.queue), snapshot.queue.db):
+            by_queue[snapshot.queue] = _state(
+                link, snapshot, masters.get_master_name(snapshot.queue)
+            )
     return by_queue
 
 
@@ -163,8 +165,8 @@ def run_ids(masters: Masters) -> tuple[str, ...]:
     return _run_ids(infos(masters, "server"))
 
 
-def _run_ids(infos_of_masters: Sequence[Mapping[str, str]]) -> tuple[str, ...]:
-    return tuple(fields["run_id"] for fields in infos_of_masters if "run_id" in fields)
+def _run_ids(master_infos: Sequence[Mapping[str, str]]) -> tuple[str, ...]:
+    return tuple(fields["run_id"] for fields in master_infos if "run_id" in fields)
 
 
 def counters(masters: Masters) -> Counters:
@@ -191,27 +193,27 @@ def may_evict_jobs(fields: Mapping[str, str]) -> bool:
 
 def infos(masters: Masters, *sections: str) -> list[Mapping[str, str]]:
     """Return each master's INFO fields, or an empty mapping if the command is denied."""
-    answers = (info(link, *sections) for link in masters.links.values())
-    return [{} if isinstance(fields, Unseen) else fields for fields in answers]
+    replies = (info(link, *sections) for link in masters.links.values())
+    return [{} if isinstance(fields, Unseen) else fields for fields in replies]
 
 
 def moving(masters: Masters, names: Sequence[Queue]) -> Iterator[str]:
     """Yield a message for each queue whose slot is migrating, so a scan may miss its keys."""
     if not masters.is_cluster:
         return
-    for master, link, local_queues in masters.with_queues(names):
+    for master, link, local_queues in masters.iter_queue_owners(names):
         (reply,) = ask(link, [("CLUSTER", "NODES")])
-        nodes, listed = text(reply), slots.parse(text(reply))
+        nodes, slot_map = text(reply), slots.parse(text(reply))
         for queue in (name for name in local_queues if slots.tag_of(name.base)):
             key = queue.key("meta")
-            if f"[{slots.slot_of(key)}-" in nodes or not listed.is_here(key):
+            if f"[{slots.slot_of(key)}-" in nodes or not slot_map.is_local_key(key):
                 yield f"{queue} is moving from {master} to another master"
 
 
 def sources(server: Reached, masters: Masters) -> tuple[str, ...]:
     """Return the server's addresses. At least one survives a failover or resharding."""
     names = _sentinel_names(server.sentinels) or _addresses(masters)
-    scope = f" (database {masters.entry.db})" if masters.entry.is_of_db else ""
+    scope = f" (database {masters.entry.db})" if masters.entry.has_explicit_db else ""
     return tuple(f"{name}{scope}" for name in dict.fromkeys(names))
 
 
@@ -223,4 +225,4 @@ def _addresses(masters: Masters) -> list[str]:
 def _sentinel_names(group: Sentinels | None) -> list[str]:
     if group is None:
         return []
-    return [f"{group.master_name} of {at.host}:{at.port}" for at in group.addresses]
+    return [f"{group.master_name} of {address.host}:{address.port}" for address in group.addresses]

@@ -58,10 +58,10 @@ def _live_states(server: Paired, names: Sequence[Queue], loss: Loss) -> Iterator
         with server.select(name) as (link, queue):
             # Some applications delete queues all day: read their files only after a restore.
             if name in loss.quiet:
-                may_be_back = history.has_file(link, queue, loss.file)
+                may_be_restored = history.has_file(link, queue, loss.file)
             else:
-                may_be_back = loss.is_major or ask(link, [("EXISTS", queue.key(MARKS))]) == [1]
-            if may_be_back:
+                may_be_restored = loss.is_major or ask(link, [("EXISTS", queue.key(MARKS))]) == [1]
+            if may_be_restored:
                 for state in live.states(link, [queue]).values():
                     yield replace(state, db=name.db or 0)
 
@@ -119,14 +119,14 @@ class _Check:
         self._marks = Marks()
         self._restored: set[tuple[bytes, int]] | None = None
         self._ran: frozenset[bytes] = frozenset()
-        self._had_finished = self._is_any_back = self.lacks_one = False
+        self._had_finished = self._has_restored_job = self.lacks_one = False
         self.missing = 0
         """The number of unfinished jobs found to be missing so far."""
 
     @property
     def is_restored(self) -> bool:
         """Whether nothing is left to restore."""
-        return not self.lacks_one and (self._is_any_back or not self._had_finished)
+        return not self.lacks_one and (self._has_restored_job or not self._had_finished)
 
     @property
     def is_partly_restored(self) -> bool:
@@ -152,7 +152,7 @@ class _Check:
         # Retention may have removed the finished jobs again.
         if not self.lacks_one and not self.is_restored:
             with keyspace.selected(self._link, self._queue.db):
-                self._is_any_back = history.has_file(self._link, self._queue, self._file)
+                self._has_restored_job = history.has_file(self._link, self._queue, self._file)
 
     def _check_batch(self) -> None:
         batch = self._batch
@@ -165,18 +165,18 @@ class _Check:
         schedulers = [line for line in batch if isinstance(line, SchedulerLine)]
         with keyspace.selected(link, queue.db):
             due_times = stuck.due_times(link, queue, schedulers)
-            unfinished += self._next_jobs(schedulers, due_times)
-            self.missing += due_times.count(None) + len(self._missing_jobs(unfinished))
+            unfinished += self._iter_scheduled_jobs(schedulers, due_times)
+            self.missing += due_times.count(None) + len(self._find_missing_jobs(unfinished))
             self.lacks_one |= self.missing > 0
             if self._is_eviction:  # A parent can keep its hash, and lose only its set of children.
                 parents = [to_bytes(job.id) for job in unfinished if job.dependencies]
                 self.lacks_one |= bool(childless_parents(link, queue, parents))
             self._had_finished |= bool(finished)
-            self._is_any_back |= bool(unfinished)
-            if not self._is_any_back:
-                self._is_any_back = len(self._missing_jobs(finished)) < len(finished)
+            self._has_restored_job |= bool(unfinished)
+            if not self._has_restored_job:
+                self._has_restored_job = len(self._find_missing_jobs(finished)) < len(finished)
 
-    def _next_jobs(
+    def _iter_scheduled_jobs(
         self, schedulers: Sequence[SchedulerLine], due_times: Sequence[int | None]
     ) -> Iterator[JobLine]:
         """Yield the lost jobs that the schedulers on the server still point to."""
@@ -189,20 +189,20 @@ class _Check:
                 if timestamp in (None, to_bytes(job.fields["timestamp"])):
                     yield job
 
-    def _without_stubs(self, jobs: Sequence[bytes]) -> set[bytes]:
+    def _exclude_stubs(self, jobs: Sequence[bytes]) -> set[bytes]:
         """Drop the jobs that a worker ran without their data."""
         fields = [("HMGET", self._queue.key(job), "timestamp", "processedOn") for job in jobs]
         hashes = zip(jobs, ask(self._link, fields), strict=True)
         return {job for job, values in hashes if not is_stub(values)}
 
-    def _missing_jobs(self, lines: Sequence[JobLine]) -> list[tuple[bytes, bytes]]:
+    def _find_missing_jobs(self, lines: Sequence[JobLine]) -> list[tuple[bytes, bytes]]:
         if not lines:
             return []
         restored = self._read_history(lines[0].file)
         jobs = [(to_bytes(line.id), to_bytes(line.fields["timestamp"])) for line in lines]
         marked = {job: (job[0], int(job[1]) if job[1].isdigit() else 0) for job in jobs}
         jobs = [job for job in jobs if marked[job] not in restored]
-        ran = self._without_stubs([job for job, _timestamp in jobs if job in self._ran])
+        ran = self._exclude_stubs([job for job, _timestamp in jobs if job in self._ran])
         jobs = [job for job in jobs if job[0] not in ran]
         staged = [job for job in jobs if marked[job] in self._marks.staged]
         for new_id in (False, True):

@@ -52,12 +52,12 @@ def prove(
         else:
             logger.debug("restore test: the following restore goes to a temporary server")
             databases = 1 + max((state.db for state in record.queues), default=0)
-            with _scratch_server(program, folder, databases) as link:
-                differences = [*_differences(link, path, record, checkpoint)]
+            with _scratch_server(program, folder, databases) as conn:
+                differences = [*_differences(conn, path, record, checkpoint)]
     point = shown_time(record.time_ms)
-    proof = Proof(clock.now_ms(), point, 0, record.jobs, len(record.queues), tuple(differences))
-    segments.store_proof(store, proof)
-    return proof
+    result = Proof(clock.now_ms(), point, 0, record.jobs, len(record.queues), tuple(differences))
+    segments.store_proof(store, result)
+    return result
 
 
 def _interruptible(chunks: Iterator[bytes], checkpoint: Checkpoint) -> Iterator[bytes]:
@@ -67,12 +67,12 @@ def _interruptible(chunks: Iterator[bytes], checkpoint: Checkpoint) -> Iterator[
 
 
 @contextmanager
-def _scratch_server(program: str | None, folder: Path, databases: int) -> Iterator[Link]:
-    server = servers.choose(binaries.offers(program, None)).server
+def _scratch_server(binary: str | None, folder: Path, databases: int) -> Iterator[Link]:
+    server = servers.choose(binaries.offers(binary, None)).server
     settings = ("--save", "", "--databases", str(databases))
     try:
-        with scratch.serving(server.path, folder, settings) as (link, _address):
-            yield link
+        with scratch.serving(server.path, folder, settings) as (conn, _address):
+            yield conn
     except (scratch.EndedError, OSError) as error:
         raise ServerError(
             "server.exited",
@@ -83,18 +83,18 @@ def _scratch_server(program: str | None, folder: Path, databases: int) -> Iterat
         ) from error
 
 
-def _differences(link: Link, path: Path, record: Record, checkpoint: Checkpoint) -> Iterator[str]:
+def _differences(conn: Link, path: Path, record: Record, checkpoint: Checkpoint) -> Iterator[str]:
     saved = restore.read(path)
     yield from saved.gaps
     yield from (f"line {number}: {cause}" for number, cause in saved.causes.items())
-    release = 0 if all(saved.releases.values()) else ANY_RELEASE
-    restore.restore(link, path, saved, lambda _jobs: checkpoint(), release=release)
+    version = 0 if all(saved.releases.values()) else ANY_RELEASE
+    restore.restore(conn, path, saved, lambda _jobs: checkpoint(), release=version)
     for state in record.queues:
-        with keyspace.selected(link, state.db):
+        with keyspace.selected(conn, state.db):
             queue = Queue(state.prefix, state.queue)
-            if not link.call("EXISTS", queue.key("0:0")):  # in Bull it may be a job
-                link.call("LREM", queue.key("wait"), 0, "0:0")  # the marker that wakes BullMQ 4
-            snapshots = queues.look(link, [queue])
+            if not conn.call("EXISTS", queue.key("0:0")):  # in Bull it may be a job
+                conn.call("LREM", queue.key("wait"), 0, "0:0")  # the marker that wakes BullMQ 4
+            snapshots = queues.look(conn, [queue])
         # Only totals can be compared: a job that was active returns as waiting.
         restored = sum(snapshots[0].counts.values()) if snapshots else 0
         if restored != (exported := state.jobs - state.counts.get(ORPHANED, 0)):

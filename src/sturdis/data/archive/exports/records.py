@@ -117,7 +117,7 @@ class Loss(Struct, frozen=True):
     came_back: CameBack = ""
 
     def __str__(self) -> str:
-        names = units.listed([queue.short for queue in self.queues], 5)
+        names = units.listed([queue.short_name for queue in self.queues], 5)
         verb = "has lost" if self.is_major else "may have lost"
         jobs = f"{self.jobs:,} job{'s' * (self.jobs != 1)}"
         if not self.noticed_ms:
@@ -168,14 +168,14 @@ class MissedEvents(Struct, frozen=True):
                 f"the server evicted {keys} {when}. A job whose key was evicted runs without data"
             )
         if self.cause == "set back":
-            event = f"the queue {self.queue.short} went back to an earlier state {when}"
+            event = f"the queue {self.queue.short_name} went back to an earlier state {when}"
             return f"{event}: the server runs its jobs again, even those that had finished since"
         why = {
             "trimmed": "events were trimmed before they were read",
             "unsubscribed": "no client was subscribed to its events",
             "unsaved": "new jobs were deleted before they were read",
         }.get(self.cause, "its events were deleted before they were read")
-        gap = f"the change log has a gap in {self.queue.short} {when}: {why}"
+        gap = f"the change log has a gap in {self.queue.short_name} {when}: {why}"
         return f"{gap}, so a restore may miss or repeat jobs from that time"
 
 
@@ -189,17 +189,17 @@ class Counters(Struct, frozen=True):
 
     def removals_since(self, before: "Counters") -> int | None:
         """Return the number of LREM and LSET calls since an earlier reading."""
-        return self._growth(before, before.removals, self.removals)
+        return self._compute_delta(before, before.removals, self.removals)
 
     def flushes_since(self, before: "Counters") -> int | None:
         """Return the number of FLUSHALL and FLUSHDB calls since an earlier reading."""
-        return self._growth(before, before.flushes, self.flushes)
+        return self._compute_delta(before, before.flushes, self.flushes)
 
     def evictions_since(self, before: "Counters") -> int | None:
         """Return the number of keys evicted since an earlier reading."""
-        return self._growth(before, before.evictions, self.evictions)
+        return self._compute_delta(before, before.evictions, self.evictions)
 
-    def _growth(self, before: "Counters", old: int | None, new: int | None) -> int | None:
+    def _compute_delta(self, before: "Counters", old: int | None, new: int | None) -> int | None:
         if old is None or new is None:
             return None
         return new if before.run_ids != self.run_ids or new < old else new - old
@@ -295,23 +295,23 @@ class Listing(Struct, frozen=True):
     """The configured rules for queues that are drained intentionally."""
 
     @classmethod
-    def of(cls, objects: Iterable[tuple[str, int]]) -> "Listing":
+    def from_objects(cls, objects: Iterable[tuple[str, int]]) -> "Listing":
         """Build a listing from (name, size) pairs."""
         sizes = dict(objects)
         times = (time_of(name) for name in sizes if name.endswith(f"Z{RECORD}"))
         return cls(sizes, tuple(sorted(time_ms for time_ms in times if time_ms is not None)))
 
     @property
-    def accidents(self) -> list[int]:
+    def deletion_times(self) -> list[int]:
         """The timestamps of the recorded bulk deletions, oldest first."""
         times = (time_of(name) for name in self.sizes if name.endswith(GONE + RECORD))
         return sorted(time_ms for time_ms in times if time_ms is not None)
 
-    def holds(self, loss: Loss) -> bool:
+    def has_loss_record(self, loss: Loss) -> bool:
         """Return whether the store has the record for a loss's jobs."""
-        return self.has(loss.export_ms, GONE + RECORD if loss.noticed_ms else RECORD)
+        return self.has_object(loss.export_ms, GONE + RECORD if loss.noticed_ms else RECORD)
 
-    def has(self, time_ms: int, ending: str) -> bool:
+    def has_object(self, time_ms: int, ending: str) -> bool:
         """Return whether the store has the object with this time and name suffix."""
         return object_name(time_ms, ending) in self.sizes
 

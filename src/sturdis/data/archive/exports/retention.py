@@ -45,8 +45,8 @@ def recorded(record: Record, listing: Listing, later: Sequence[Loss] = ()) -> tu
     """Return a record's unaccepted losses whose jobs are still stored, plus `later` ones."""
     losses = [
         classified(loss, listing)
-        for loss in (*filter(listing.holds, record.losses), *later)
-        if not listing.has(loss.export_ms, ACCEPTED)
+        for loss in (*filter(listing.has_loss_record, record.losses), *later)
+        if not listing.has_object(loss.export_ms, ACCEPTED)
     ]
     minor = [loss for loss in losses if not (loss.is_major or loss.is_finished)]
     quiet = [loss for loss in losses if loss.is_finished]
@@ -56,7 +56,9 @@ def recorded(record: Record, listing: Listing, later: Sequence[Loss] = ()) -> tu
 
 def classified(loss: Loss, listing: Listing) -> Loss:
     """Return the loss, marked as quiet if none of its missing queues warrants an alert."""
-    intended = (queue for queue in loss.queues if listing.expected.excuses(loss.kind, queue))
+    intended = (
+        queue for queue in loss.queues if listing.expected.allows_deletion(loss.kind, queue)
+    )
     quiet, queues = tuple(dict.fromkeys((*loss.quiet, *intended))), missing(loss, listing)
     loss = replace(loss, quiet=quiet, is_made_up=not queues)
     if queues and {*queues} <= {*quiet}:
@@ -70,7 +72,7 @@ def missing(loss: Loss, listing: Listing) -> tuple[Queue, ...]:
     return tuple(
         queue
         for queue in loss.queues
-        if queue not in restored and not listing.has(loss.export_ms, acceptance(queue))
+        if queue not in restored and not listing.has_object(loss.export_ms, acceptance(queue))
     )
 
 
@@ -91,9 +93,9 @@ def _log_decisions(loss: Loss, listing: Listing) -> None:
     for queue in loss.queues:
         if queue in loss.back:
             decision = "closed, because its jobs are restored"
-        elif listing.has(loss.export_ms, acceptance(queue)):
+        elif listing.has_object(loss.export_ms, acceptance(queue)):
             decision = "closed, because it was acknowledged"
-        elif listing.expected.excuses(loss.kind, queue):
+        elif listing.expected.allows_deletion(loss.kind, queue):
             decision = "no alert, because a per-queue rule allows it"
         elif queue in loss.quiet or loss.is_finished:
             decision = "no alert, because its jobs had finished, probably ran or were cleaned"
@@ -116,17 +118,17 @@ def quiet_parts(losses: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:
 
 def narrowed(loss: Loss, queues: Collection[Queue], listing: Listing) -> Loss:
     """Return a copy of a loss that covers only these queues."""
-    wanted = set(queues)
+    selected = set(queues)
     counts = tuple(
-        jobs for queue, jobs in zip(loss.queues, loss.counts, strict=False) if queue in wanted
+        jobs for queue, jobs in zip(loss.queues, loss.counts, strict=False) if queue in selected
     )
     return replace(
         loss,
-        queues=tuple(queue for queue in loss.queues if queue in wanted),
+        queues=tuple(queue for queue in loss.queues if queue in selected),
         jobs=sum(counts) or loss.jobs,
         counts=counts,
         is_partly_accepted=bool(loss.quiet)
-        or any(listing.has(loss.export_ms, acceptance(queue)) for queue in loss.queues),
+        or any(listing.has_object(loss.export_ms, acceptance(queue)) for queue in loss.queues),
     )
 
 
@@ -146,11 +148,14 @@ def expired(listing: Listing, since_ms: int, kept: Sequence[int]) -> tuple[str, 
     first = max((time_ms for time_ms in listing.times if time_ms <= since_ms), default=None)
     if first is None:
         return ()
-    earlier = (
+    older_names = (
         name
         for name in listing.sizes
         if (time_ms := time_of(name)) is not None and time_ms < first and time_ms not in kept
     )
-    names = sorted(earlier, key=lambda name: not name.endswith(RECORD))
-    proofs = sorted(name for name in listing.sizes if name.startswith(layout.PROOFS))
-    return (*names, *(name for name in proofs[:-1] if name < layout.PROOFS + layout.compact(first)))
+    names = sorted(older_names, key=lambda name: not name.endswith(RECORD))
+    restore_tests = sorted(name for name in listing.sizes if name.startswith(layout.PROOFS))
+    return (
+        *names,
+        *(name for name in restore_tests[:-1] if name < layout.PROOFS + layout.compact(first)),
+    )

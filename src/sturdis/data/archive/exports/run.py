@@ -127,7 +127,7 @@ class Exporter:
         self._is_billed = is_billed
         if full_every is None:
             full_every = FULL_EVERY_IF_BILLED if is_billed else FULL_EVERY
-        self._usual_every = JOURNALED_EVERY_IF_BILLED if is_billed else JOURNALED_EVERY
+        self._default_interval = JOURNALED_EVERY_IF_BILLED if is_billed else JOURNALED_EVERY
         is_incremental = full_every > (every or EVERY)
         self._baseline = Baseline(round(1000 * full_every) if is_incremental else 0)
         self._journal = Recorder(server, store, notify, BILLED if is_billed else USUAL)
@@ -135,10 +135,10 @@ class Exporter:
         """When the last exports began."""
         self._reported_refusal = ""
         self._server, self._store, self._notify = server, store, notify
-        self._chosen_every, self._adopt, self._policy = every, adopt, maintenance
+        self._requested_interval, self._adopt, self._policy = every, adopt, maintenance
         self._stop = Event()
         self._newest: Record | None = None
-        self._proof: notices.Proven | None = None
+        self._last_restore_test: notices.Proven | None = None
         self._failing_since: float | None = None
         self._maintenance_due = -math.inf
         self._has_postponed = False
@@ -146,10 +146,10 @@ class Exporter:
         """Used only to publish problems to `status`. Two exporters do not conflict."""
 
     @property
-    def _every(self) -> float:
+    def _interval(self) -> float:
         # Jobs removed from a Bull queue can only be detected by an export.
         is_blind = self._journal.refusal or (self._journal.has_bull and not self._is_billed)
-        return self._chosen_every or (EVERY if is_blind else self._usual_every)
+        return self._requested_interval or (EVERY if is_blind else self._default_interval)
 
     def run(self, stop: Event) -> None:
         """Export until `stop` is set. After the first export, failures are reported and retried.
@@ -165,16 +165,16 @@ class Exporter:
     def _export_until(self, stop: Event) -> None:
         while not stop.is_set():
             self._journal.require_running()
-            began = time.monotonic()
+            started_at = time.monotonic()
             if not self._journal.restore_seen.is_set():
-                self._start_times.append(began)
+                self._start_times.append(started_at)
             try:
                 self._journal.restore_seen.clear()
                 self._journal.export_wanted.clear()
                 self._journal.loss_suspected.clear()
                 record = self._export()
-                self._maintain(record)
-                self._wait_until_due(began, record.took_ms / 1000)
+                self._run_maintenance(record)
+                self._wait_until_due(started_at, record.took_ms / 1000)
             except _StoppedError:
                 return
             except SturdisError as error:
@@ -187,16 +187,18 @@ class Exporter:
                 elif error.code not in schedule.TRANSIENT:
                     self._lease.record_failure(f"{error.what}: {error.why}")
                 logger.debug("retrying the export after %s", error)
-                self._failing_since = self._failing_since or began
+                self._failing_since = self._failing_since or started_at
                 self._notify(notices.Interrupted(error.what, error.why))
-                stop.wait(max(min(self._every, RETRY_EXPORT_SECONDS), time.monotonic() - began))
+                stop.wait(
+                    max(min(self._interval, RETRY_EXPORT_SECONDS), time.monotonic() - started_at)
+                )
 
-    def _wait_until_due(self, began: float, took: float) -> None:
+    def _wait_until_due(self, started_at: float, duration: float) -> None:
         """Wait until the next export is due, or the journal asks for one."""
-        earliest = began + 2 * took  # pause for at least as long as the export took
+        earliest = started_at + 2 * duration  # pause for at least as long as the export took
         while True:
             self._journal.require_running()
-            due = began + self._every
+            due = started_at + self._interval
             if self._is_restoring():
                 # An export ends the journal, which shows the restored jobs that have already run.
                 # A restore needs that to resume if the server crashes halfway.
@@ -204,46 +206,52 @@ class Exporter:
             elif self._journal.restore_seen.is_set():
                 due = earliest
             elif self._journal.loss_suspected.is_set():
-                due = min(due, self._next_allowed(PROMPT_EXPORTS))
+                due = min(due, self._get_next_allowed_time(PROMPT_EXPORTS))
             elif self._journal.export_wanted.is_set():
-                due = min(due, self._next_allowed(GAP_EXPORTS))
+                due = min(due, self._get_next_allowed_time(GAP_EXPORTS))
             remaining = max(due, earliest) - time.monotonic()
             if remaining <= 0 or self._stop.wait(min(remaining, POLL_SECONDS)):
                 return
 
-    def _next_allowed(self, exports: int) -> float:
+    def _get_next_allowed_time(self, exports: int) -> float:
         """Return when the next export may begin, with at most this many in `EVERY` seconds."""
         exports = 1 if self._is_billed else exports
         return self._start_times[-exports] + EVERY if len(self._start_times) >= exports else 0
 
     def is_healthy(self) -> bool:
         """Return whether the backup is up to date and has no open loss. Thread-safe."""
-        newest, proof = self._newest, self._proof.proof if self._proof else None
+        newest, test_result = (
+            self._newest,
+            self._last_restore_test.proof if self._last_restore_test else None,
+        )
         return (
             newest is not None
             and self._failing_since is None
             and self._journal.is_healthy
             and not inventory.is_overdue(newest, clock.now_ms())
             and not any(loss.is_major and not loss.is_made_up for loss in newest.losses)
-            and not (proof and proof.differences)
-            and not ((proofs := self._lease.proofs) and proofs.failure)
+            and not (test_result and test_result.differences)
+            and not ((restore_tests := self._lease.restore_test_schedule) and restore_tests.failure)
         )
 
     def samples(self) -> list[Sample]:
         """Return the archive's metrics; any thread may call this."""
-        newest, proof = self._newest, self._proof.proof if self._proof else None
+        newest, test_result = (
+            self._newest,
+            self._last_restore_test.proof if self._last_restore_test else None,
+        )
         samples = [ARCHIVE_HEALTHY(int(self.is_healthy()))]
         if newest is not None:
             samples.append(ARCHIVE_STORED(max(newest.time_ms, self._journal.stored_ms) / 1000))
-        if proof is not None and not proof.differences:
-            samples.append(ARCHIVE_PROVEN(proof.time_ms / 1000))
+        if test_result is not None and not test_result.differences:
+            samples.append(ARCHIVE_PROVEN(test_result.time_ms / 1000))
         return samples
 
     def _checkpoint(self) -> None:
         if self._stop.is_set():
             raise _StoppedError
 
-    def _yield_to_loss(self) -> None:
+    def _postpone_on_suspected_loss(self) -> None:
         """Postpone the restore test if a loss is suspected, but only once so that it still runs."""
         self._checkpoint()
         if self._journal.loss_suspected.is_set() and not self._has_postponed:
@@ -253,60 +261,66 @@ class Exporter:
         server = self._server = replace(
             self._server, address=failover.current_address(self._server)
         )
-        before = self._newest
-        adopt = self._adopt and before is None
+        previous = self._newest
+        adopt = self._adopt and previous is None
         record = self._newest = taking.take(
-            server, self._store, lambda: round(1000 * self._every), self._checkpoint, adopt=adopt,
-            previous=before, baseline=self._baseline, journal=self._journal,
+            server, self._store, lambda: round(1000 * self._interval), self._checkpoint, adopt=adopt,
+            previous=previous, baseline=self._baseline, journal=self._journal,
         )  # fmt: skip
-        self._notify(Exported(record, is_first=before is None))
+        self._notify(Exported(record, is_first=previous is None))
         if self._failing_since is not None:
             self._notify(notices.Recovered(time.monotonic() - self._failing_since))
             self._failing_since = None
-        self._report(record, before)
-        unsettled = [loss for loss in record.losses if not loss.is_made_up]
-        self._journal.note_export(record, {queue for loss in unsettled for queue in loss.queues})
-        if before:  # keep the previous export usable in case this one is damaged
+        self._report(record, previous)
+        open_losses = [loss for loss in record.losses if not loss.is_made_up]
+        self._journal.register_export(
+            record, {queue for loss in open_losses for queue in loss.queues}
+        )
+        if previous:  # keep the previous export usable in case this one is damaged
             with suppress(ArchiveError):  # backups do not require delete permission
-                inventory.drop_journal(self._store, before.time_ms, self._checkpoint)
+                inventory.drop_journal(self._store, previous.time_ms, self._checkpoint)
         return record
 
-    def _report(self, record: Record, before: Record | None) -> None:
-        known = {loss.export_ms for loss in before.losses} if before else set()
+    def _report(self, record: Record, previous: Record | None) -> None:
+        reported_times = {loss.export_ms for loss in previous.losses} if previous else set()
         for loss in record.losses:
-            if loss.is_major and not loss.is_made_up and loss.export_ms not in known:
-                advice = Advice.of(str(self._store), self._server)
+            if loss.is_major and not loss.is_made_up and loss.export_ms not in reported_times:
+                advice = Advice.from_server(str(self._store), self._server)
                 what = inventory.describe_loss(loss, self._store, advice.target, advice.options)
                 self._notify(Lost(what))
         for missed in record.missed:
-            if missed not in before.missed if before else missed.until_ms >= record.time_ms:
+            if missed not in previous.missed if previous else missed.until_ms >= record.time_ms:
                 self._notify(Missed(str(missed)))
         if (refusal := self._journal.refusal) and refusal != self._reported_refusal:
-            every = units.lasting(self._every)
-            effect = f"so jobs can be lost until the next export, every {every}"
+            interval = units.lasting(self._interval)
+            effect = f"so jobs can be lost until the next export, every {interval}"
             self._notify(Missed(f"the queues' events cannot be followed, {effect}: {refusal}"))
         self._reported_refusal = refusal
 
-    def _maintain(self, record: Record) -> None:
+    def _run_maintenance(self, record: Record) -> None:
         """Run a test restore if one is due, and prune only after it has passed."""
         policy = self._policy
         interval = policy.every or min(DAY_SECONDS, policy.keep or DAY_SECONDS) if policy else 0
         self._lease.claim()
         self._lease.record_unread("")
         target = self._server.commands.address or self._server.name
-        proofs, keep = (max(interval, self._every), policy.keep) if policy else (None, None)
-        self._lease.promise("", self._every, proofs, keep, target)
+        test_interval, keep = (
+            (max(interval, self._interval), policy.keep) if policy else (None, None)
+        )
+        self._lease.publish_schedule("", self._interval, test_interval, keep, target)
         if policy is None or time.monotonic() < self._maintenance_due:
             return
-        began, proof = time.monotonic(), None
+        started_at, test_result = time.monotonic(), None
         self._maintenance_due = time.monotonic() + min(interval, RETRY_SECONDS)
         try:
-            proof = prove.prove(self._store, record, policy.server, self._yield_to_loss)
+            test_result = prove.prove(
+                self._store, record, policy.server, self._postpone_on_suspected_loss
+            )
             self._has_postponed = False
-            self._proof = notices.Proven(proof)
-            self._lease.record_round("", time.monotonic() - began)
-            self._notify(self._proof)
-            if not proof.differences:
+            self._last_restore_test = notices.Proven(test_result)
+            self._lease.record_restore_test("", time.monotonic() - started_at)
+            self._notify(self._last_restore_test)
+            if not test_result.differences:
                 self._prune(policy.keep)
                 self._maintenance_due = time.monotonic() + interval
         except _PostponedError:
@@ -314,8 +328,8 @@ class Exporter:
             self._maintenance_due = -math.inf
         except SturdisError as error:
             self._checkpoint()
-            if proof is None and (obstacle := schedule.failure_of(error)):
-                self._lease.record_round(obstacle)
+            if test_result is None and (failure := schedule.failure_of(error)):
+                self._lease.record_restore_test(failure)
             self._notify(notices.MaintenanceFailed(error.what, error.why, error.do))
 
     def _prune(self, keep: float | None) -> None:

@@ -47,7 +47,7 @@ def require_usable(store: Store) -> Listing:
         ArchiveError: `archive.foreign`: it holds something else.
         FormatError: `format.newer`.
     """
-    objects = Listing.of(store.objects())
+    objects = Listing.from_objects(store.objects())
     if EXPORTS_MARKER in objects.sizes:
         return _readable(store, objects)
     own_prefixes = (
@@ -82,7 +82,7 @@ def listing(store: Store) -> Listing:
     Raises:
         FormatError: `format.newer`.
     """
-    return _readable(store, Listing.of(store.objects()))
+    return _readable(store, Listing.from_objects(store.objects()))
 
 
 def openable(store: Store, found: Listing) -> Listing:
@@ -93,7 +93,7 @@ def openable(store: Store, found: Listing) -> Listing:
     """
     encryption.require_current_key(store)
     objects = (entry for entry in found.sizes.items() if not encryption.locked(store, entry[0]))
-    return replace(Listing.of(objects), expected=found.expected)
+    return replace(Listing.from_objects(objects), expected=found.expected)
 
 
 def listing_for(store: Store, record: Record) -> Listing | None:
@@ -110,7 +110,7 @@ def listing_for(store: Store, record: Record) -> Listing | None:
         else:
             names.append(object_name(loss.export_ms, GONE * bool(loss.noticed_ms) + RECORD))
     # The marker is read each time, since another exporter may have turned encryption on.
-    return _readable(store, Listing.of((name, 0) for name in names))
+    return _readable(store, Listing.from_objects((name, 0) for name in names))
 
 
 def _readable(store: Store, objects: Listing) -> Listing:
@@ -141,8 +141,8 @@ def complete(store: Store, record: Record) -> None:
     store.upload(_name(record, RECORD), (formats.encode(record),))
 
 
-def _name(record: Record, ending: str) -> str:
-    return object_name(record.time_ms, GONE + ending if record.accident else ending)
+def _name(record: Record, suffix: str) -> str:
+    return object_name(record.time_ms, GONE + suffix if record.accident else suffix)
 
 
 def record_of(store: Store, loss: Loss) -> Record:

@@ -80,29 +80,35 @@ def take(
     base, previous_ms = baseline or Baseline(0), previous.time_ms if previous else 0
     with temporary_folder("export") as folder:
         path = folder / "export.jsonl"
-        with server.link() as link, scripts.allowed(link, f"{server.name} cannot be exported"):
-            with Masters(link) as masters:
+        with server.link() as conn, scripts.allowed(conn, f"{server.name} cannot be exported"):
+            with Masters(conn) as masters:
                 sources, count = live.sources(server, masters), masters.count
                 counters = live.counters(masters)
                 paired = _pair(store, previous, server, masters, counters.run_ids, adopt=adopt)
-                began = _begin(store, listing, previous, base, journal)
-                known = _with_returns(store, listing, previous, paired, checkpoint)
+                started_ms = _begin(store, listing, previous, base, journal)
+                known_losses = _with_returns(store, listing, previous, paired, checkpoint)
             base.has_evictions = bool(previous and counters.evictions_since(previous.counters))
-            full_ms = base.begin(began, counters.run_ids)
-            sightings, commands = _export(link, server.name, path, base, checkpoint)
-            states = {sighting.state.name: sighting.state for sighting in sightings.values()}
-            later = LaterState(began, max(began, clock.now_ms()), states, counters, previous_ms)
-            lost = _compare(store, previous, later, path, paired, journal=journal, check=checkpoint)
-        size, sha256 = storage.upload(store, began, _chunks(path, checkpoint))
-        base.keep(path, sightings)
+            full_ms = base.start_export(started_ms, counters.run_ids)
+            observations, commands = _export(conn, server.name, path, base, checkpoint)
+            states = {
+                observation.state.name: observation.state for observation in observations.values()
+            }
+            later = LaterState(
+                started_ms, max(started_ms, clock.now_ms()), states, counters, previous_ms
+            )
+            findings = _compare(
+                store, previous, later, path, paired, journal=journal, check=checkpoint
+            )
+        size, sha256 = storage.upload(store, started_ms, _chunks(path, checkpoint))
+        base.update(path, observations)
     every_ms = every_ms() if callable(every_ms) else every_ms
     record = Record(
-        time_ms=began, took_ms=max(0, clock.now_ms() - began), every_ms=every_ms, sources=sources,
-        masters=count, size=size, sha256=sha256, queues=tuple(states.values()), losses=known,
-        full_ms=full_ms, full_every_ms=base.full_every_ms, commands=commands + link.sent,
+        time_ms=started_ms, took_ms=max(0, clock.now_ms() - started_ms), every_ms=every_ms, sources=sources,
+        masters=count, size=size, sha256=sha256, queues=tuple(states.values()), losses=known_losses,
+        full_ms=full_ms, full_every_ms=base.full_every_ms, commands=commands + conn.sent,
         journal_ms=journal.window_ms if journal else 0, **asdict(counters),
     )  # fmt: skip
-    storage.complete(store, record := _with_history(record, previous, lost, listing))
+    storage.complete(store, record := _with_history(record, previous, findings, listing))
     return record
 
 
@@ -112,7 +118,7 @@ def _with_history(
     """Add the previous record's losses and gaps to a record, and the new findings."""
     if previous is None:
         return replace(record, compared_since_ms=record.time_ms)
-    record = replace(record, losses=findings.settle(previous.losses, record.losses))
+    record = replace(record, losses=findings.reconcile_losses(previous.losses, record.losses))
     return replace(
         record,
         losses=retention.recorded(record, listing, findings.losses),
@@ -137,8 +143,8 @@ def _begin(
     if journal is None:
         return after_ms
     uploader = journal.start(previous, after_ms)
-    base.published = journal.published(previous.time_ms if previous else after_ms)
-    return uploader.stamp(after_ms)
+    base.published = journal.read_bull_changes(previous.time_ms if previous else after_ms)
+    return uploader.next_timestamp(after_ms)
 
 
 def _compare(
@@ -153,7 +159,7 @@ def _compare(
 ) -> Findings:
     """Record the bulk deletions between the previous export and the export at `path`."""
     if journal:
-        journal.note_jobs(path, later.time_ms)
+        journal.load_job_relations(path, later.time_ms)
     if previous is None:
         return Findings()
     followed = (journal and journal.sync()) or ()
@@ -176,9 +182,9 @@ def _compare(
         return Findings(missed=[MissedEvents(previous.time_ms, later.end_ms, "damaged")])
 
 
-def _last_export(store: Store, known: Record | None) -> tuple[Listing, Record | None]:
-    if known and (listing := storage.listing_for(store, known)):
-        return listing, known
+def _last_export(store: Store, previous: Record | None) -> tuple[Listing, Record | None]:
+    if previous and (listing := storage.listing_for(store, previous)):
+        return listing, previous
     listing = storage.require_usable(store)
     return listing, next(storage.newest_first(store, listing.times), None)
 
@@ -206,7 +212,7 @@ def _pair(
     if previous is None:
         return Paired(masters, Pairing(is_source=True, from_db=None, into_db=None))
     paired = live.pair_with(masters, server.sentinels, previous, known_run_ids=run_ids)
-    is_same = paired.pairing.is_source and previous.server.db == server.address.named_db
+    is_same = paired.pairing.is_source and previous.server.db == server.address.explicit_db
     if not (is_same or adopt):
         sources = live.sources(server, masters)
         raise ArchiveError(
@@ -221,32 +227,34 @@ def _pair(
 
 
 def _export(
-    link: Link, name: str, path: Path, baseline: Baseline, checkpoint: Checkpoint
+    conn: Link, name: str, path: Path, baseline: Baseline, checkpoint: Checkpoint
 ) -> tuple[dict[Queue, Sighting], int]:
     """Write the export, and return its queues and the command count for other masters."""
     commands = 0
     for attempts_left in reversed(range(ATTEMPTS)):
         logger.debug("export, attempt %d of %d", ATTEMPTS - attempts_left, ATTEMPTS)
         path.unlink(missing_ok=True)
-        with Masters(link) as masters:
-            _require_current(link)
-            surveyed = _find_changes(masters, baseline)
-            live.require_complete([*live.moving(masters, [*surveyed.now])])
+        with Masters(conn) as masters:
+            _require_current(conn)
+            queue_changes = _find_changes(masters, baseline)
+            live.require_complete([*live.moving(masters, [*queue_changes.now])])
             try:
-                with ExportFile(path, Source(name, link.db)) as file:
-                    tally, copied = _write(masters, surveyed, baseline, file, checkpoint)
+                with ExportFile(path, Source(name, conn.db)) as file:
+                    export_counts, copied = _write(
+                        masters, queue_changes, baseline, file, checkpoint
+                    )
                     file.finish()
             except OutputError as error:
                 raise storage.no_room(error.why) from error
-            live.require_complete([*live.moving(masters, [*surveyed.now])])
-            after = _exported(masters, surveyed.now, tally, copied)
-            deleted = {*surveyed.now} - {*after}
+            live.require_complete([*live.moving(masters, [*queue_changes.now])])
+            after = _exported(masters, queue_changes.now, export_counts, copied)
+            deleted = {*queue_changes.now} - {*after}
             if deleted and not attempts_left:  # some applications delete queues all the time
                 deleted &= {*live.survey(masters)}
             commands += sum(
                 master_link.sent
                 for master_link in masters.links.values()
-                if master_link is not link
+                if master_link is not conn
             )
         if not deleted:
             return after, commands
@@ -263,23 +271,25 @@ def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
     live.require_complete([*masters.failures.values()])
 
     def pulse(queue: Queue, earlier: Pulse | None = None) -> Pulse:
-        with keyspace.selected(link := masters.link_of(queue), queue.db):
-            return live.pulse(link, queue, earlier)
+        with keyspace.selected(conn := masters.get_connection(queue), queue.db):
+            return live.pulse(conn, queue, earlier)
 
     before = baseline.queues
-    pulses = {queue: pulse(queue, sighting.pulse) for queue, sighting in before.items()}
-    with_events = {
-        queue: sighting
-        for queue, sighting in before.items()
-        if sighting.pulse.last_event or queue in baseline.published
+    pulses = {queue: pulse(queue, observation.pulse) for queue, observation in before.items()}
+    tracked_queues = {
+        queue: observation
+        for queue, observation in before.items()
+        if observation.pulse.last_event or queue in baseline.published
     }
     now = {
-        queue: replace(sighting, state=replace(sighting.state, before=sighting.state.progress))
-        for queue, sighting in with_events.items()
-        if sighting.pulse.is_idle_until(pulses[queue])
+        queue: replace(
+            observation, state=replace(observation.state, before=observation.state.progress)
+        )
+        for queue, observation in tracked_queues.items()
+        if observation.pulse.is_idle_until(pulses[queue])
         and not baseline.has_evictions
         and not baseline.published.get(queue)
-        and sighting.state.master == masters.name_of(queue)
+        and observation.state.master == masters.get_master_name(queue)
     }
     idle = {*now}
     snapshots, coverage = (
@@ -293,13 +303,13 @@ def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
             states[snapshot.queue], fingerprint, export_run.major_of(snapshot)
         )
     published = baseline.published
-    if any(_was_deleted(sighting, now.get(queue)) for queue, sighting in before.items()):
+    if any(_was_deleted(observation, now.get(queue)) for queue, observation in before.items()):
         # After a flush, new jobs of Bull soon have the ids, states and counter of the old ones.
         stale = published.keys() - idle
         published = {queue: jobs for queue, jobs in published.items() if queue in idle}
-        with_events = {queue: with_events[queue] for queue in with_events.keys() - stale}
-    in_order = sorted(now, key=lambda queue: (queue.db or 0, queue.prefix, queue.name))
-    return Changes({queue: now[queue] for queue in in_order}, with_events, idle, published)
+        tracked_queues = {queue: tracked_queues[queue] for queue in tracked_queues.keys() - stale}
+    sorted_queues = sorted(now, key=lambda queue: (queue.db or 0, queue.prefix, queue.name))
+    return Changes({queue: now[queue] for queue in sorted_queues}, tracked_queues, idle, published)
 
 
 def _was_deleted(before: Sighting, now: Sighting | None) -> bool:
@@ -308,20 +318,20 @@ def _was_deleted(before: Sighting, now: Sighting | None) -> bool:
 
 def _write(
     masters: Masters,
-    surveyed: Changes,
+    queue_changes: Changes,
     baseline: Baseline,
     file: ExportFile,
     checkpoint: Checkpoint,
 ) -> tuple[Tally, Collection[Queue]]:
     """Write the queues. Return the counts written, and the queues copied without a read."""
     if baseline.file is not None:
-        return changes.write(masters, surveyed, baseline.file, file, checkpoint)
-    majors = {queue: sighting.major for queue, sighting in surveyed.now.items()}
+        return changes.write(masters, queue_changes, baseline.file, file, checkpoint)
+    majors = {queue: observation.major for queue, observation in queue_changes.now.items()}
     return export_run.write_queues(masters, majors, file, lambda _jobs: checkpoint()), ()
 
 
-def _require_current(link: Link) -> None:
-    info = client.info(link, "replication")
+def _require_current(conn: Link) -> None:
+    info = client.info(conn, "replication")
     if not isinstance(info, Unseen) and (cause := lost_master(info)):
         raise TargetError(
             "target.replica",
@@ -332,22 +342,25 @@ def _require_current(link: Link) -> None:
 
 
 def _exported(
-    masters: Masters, before: Mapping[Queue, Sighting], tally: Tally, copied: Collection[Queue]
+    masters: Masters,
+    before: Mapping[Queue, Sighting],
+    export_counts: Tally,
+    copied: Collection[Queue],
 ) -> dict[Queue, Sighting]:
     """Return the queues with their counts in the file, without those deleted during the export."""
     counts: dict[Queue, dict[str, int]] = {}
-    for (queue, state), number in tally.jobs.items():
+    for (queue, state), number in export_counts.jobs.items():
         counts.setdefault(queue, {})[state] = number
-    sightings = {}
-    for queue, sighting in before.items():
-        now = sighting.state.progress
+    observations = {}
+    for queue, observation in before.items():
+        now = observation.state.progress
         if queue not in copied:
-            with keyspace.selected(link := masters.link_of(queue), queue.db):
-                now = live.progress(link, queue)
-        if not retention.was_deleted(sighting.state.progress, now):
-            exported = replace(sighting.state, counts=counts.get(queue, {}), progress=now)
-            sightings[queue] = replace(sighting, state=exported)
-    return sightings
+            with keyspace.selected(conn := masters.get_connection(queue), queue.db):
+                now = live.progress(conn, queue)
+        if not retention.was_deleted(observation.state.progress, now):
+            exported = replace(observation.state, counts=counts.get(queue, {}), progress=now)
+            observations[queue] = replace(observation, state=exported)
+    return observations
 
 
 def _chunks(path: Path, checkpoint: Checkpoint) -> Iterator[bytes]:

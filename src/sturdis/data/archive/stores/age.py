@@ -92,7 +92,7 @@ class _Pipe:
     def __init__(self, copy: Callable[["_Pipe"], None]) -> None:
         self._copy = copy
         self._input: SimpleQueue[bytes] = SimpleQueue()
-        self._is_hungry: SimpleQueue[bool] = SimpleQueue()
+        self._needs_input: SimpleQueue[bool] = SimpleQueue()
         """The worker thread sends True when it needs input and False when it is done."""
         self._unread = io.BytesIO()
         self._is_at_end = False
@@ -105,13 +105,13 @@ class _Pipe:
         thread = Thread(target=self._run, name="age", daemon=True)
         thread.start()
         try:
-            is_hungry = True
-            while is_hungry:
-                is_hungry = self._is_hungry.get()
+            needs_input = True
+            while needs_input:
+                needs_input = self._needs_input.get()
                 if self._output:
                     output, self._output = b"".join(self._output), []
                     yield output
-                if is_hungry:
+                if needs_input:
                     self._input.put(next(batches, b""))
         finally:
             # A thread woken during interpreter shutdown would be killed inside Rust code.
@@ -128,12 +128,12 @@ class _Pipe:
         except (pyrage.EncryptError, pyrage.DecryptError, OSError) as error:
             self._error = error
         finally:
-            self._is_hungry.put(item=False)
+            self._needs_input.put(item=False)
 
     def read(self, size: int = -1) -> bytes:
         """Return the next input bytes for pyrage, or empty bytes at EOF."""
         while not (data := self._unread.read(size)) and not self._is_at_end:
-            self._is_hungry.put(item=True)
+            self._needs_input.put(item=True)
             batch = self._input.get()
             self._unread, self._is_at_end = io.BytesIO(batch), not batch
         return data

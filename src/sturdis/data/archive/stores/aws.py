@@ -91,26 +91,26 @@ def _region(
     environ: Mapping[str, str], profile: Mapping[str, str], *, has_endpoint: bool
 ) -> dict[str, str]:
     """Return an explicit region setting if obstore would otherwise use the wrong region."""
-    given = environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
-    region = given or profile.get("region", "")
+    env_region = environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
+    region = env_region or profile.get("region", "")
     if not re.fullmatch(r"[\w.-]*", region, re.ASCII):
         raise SettingsError(
             f"{region!r} is not a valid region", "set AWS_REGION to a region such as eu-west-1"
         )
     if not region and not has_endpoint:  # it becomes part of Amazon's host name
         check_variables(environ, "AWS_REGION", "AWS_DEFAULT_REGION")
-    is_read = environ.get("AWS_REGION", given) == region
+    is_read = environ.get("AWS_REGION", env_region) == region
     return {"region": region} if region and not is_read else {}
 
 
 def _read_profile(environ: Mapping[str, str], name: str | None) -> dict[str, str]:
     config = _read_ini(environ.get("AWS_CONFIG_FILE") or "~/.aws/config")
     secrets = _read_ini(environ.get("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials")
-    wanted = name or "default"
+    profile_name = name or "default"
     sections = (
-        config.get("default") if wanted == "default" else None,
-        config.get(f"profile {wanted}"),
-        secrets.get(wanted),
+        config.get("default") if profile_name == "default" else None,
+        config.get(f"profile {profile_name}"),
+        secrets.get(profile_name),
     )
     if name and all(section is None for section in sections):
         raise SettingsError(f"the AWS profile {name} does not exist")
@@ -161,7 +161,7 @@ def _provider(name: str, profile: Mapping[str, str]) -> "Callable[[], S3Credenti
         if "aws_secret_access_key" not in profile:
             raise SettingsError(f"the profile {name} has no aws_secret_access_key")
         keys = profile["aws_access_key_id"], profile["aws_secret_access_key"]
-        return _Credentials(*keys, profile.get("aws_session_token")).for_obstore
+        return _Credentials(*keys, profile.get("aws_session_token")).to_obstore
     if "credential_process" in profile:
         try:
             return partial(_run_process, name, shlex.split(profile["credential_process"]))
@@ -178,7 +178,7 @@ class _Credentials(msgspec.Struct, frozen=True, rename="pascal"):
     session_token: str | None = None
     expiration: datetime | None = None
 
-    def for_obstore(self) -> "S3Credential":
+    def to_obstore(self) -> "S3Credential":
         return {
             "access_key_id": self.access_key_id,
             "secret_access_key": self.secret_access_key,
@@ -190,11 +190,11 @@ class _Credentials(msgspec.Struct, frozen=True, rename="pascal"):
 def _run_process(name: str, command: Sequence[str]) -> "S3Credential":
     """Return the credentials that a program prints. Its output is never shown."""
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROCESS_SECONDS,
             check=True,
         )  # fmt: skip
-        return msgspec.json.decode(done.stdout, type=_Credentials).for_obstore()
+        return msgspec.json.decode(result.stdout, type=_Credentials).to_obstore()
     except (OSError, IndexError, subprocess.SubprocessError, msgspec.MsgspecError):
         why = (
             f"the credential program for the profile {name} returned no credentials. Its login "

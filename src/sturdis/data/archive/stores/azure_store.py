@@ -76,8 +76,8 @@ def settings(environ: Mapping[str, str]) -> dict[str, str]:
     if "endpoint" in config:
         check_endpoint("AZURE_STORAGE_ENDPOINT or BlobEndpoint", config["endpoint"])
         # The connection string of a SAS names the account only in its endpoint.
-        if named := re.match(r"https://(\w+)\.blob\.", config["endpoint"]):
-            config.setdefault("account_name", named[1])
+        if match := re.match(r"https://(\w+)\.blob\.", config["endpoint"]):
+            config.setdefault("account_name", match[1])
     if not re.fullmatch("[a-z0-9]+", account := config.get("account_name", "")):
         raise SettingsError(
             "the storage account name is missing, or contains characters other than lowercase "

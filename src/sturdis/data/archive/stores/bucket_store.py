@@ -67,14 +67,14 @@ class BucketStore(ABC):
 
     def __init__(self, bucket: str, prefix: str, *, silence: float = REQUEST_SECONDS) -> None:
         self._address = f"{self.provider.scheme}://{bucket}/{prefix}".rstrip("/")
-        self._name, self._prefix, self._silence = bucket, prefix, silence
+        self._name, self._prefix, self._read_timeout = bucket, prefix, silence
         self._clients: dict[tuple[float, float], Bucket] = {}
         self._upload_rate: float = SLOWEST_UPLOAD
         self._is_slow = False
         self.is_atomic = True
         """False once the store has rejected a conditional create as not implemented."""
-        with self._translated(""):
-            self._bucket = self._client(silence)
+        with self._translate_errors(""):
+            self._bucket = self._get_client(silence)
 
     def __str__(self) -> str:
         return self._address
@@ -113,11 +113,11 @@ class BucketStore(ABC):
         rates = iter(() if self._is_slow else (USUAL_UPLOAD,))
 
         def attempt() -> None:
-            began = time.monotonic()
-            with self._uploader(len(content), next(rates, self._upload_rate)) as client:
+            started_at = time.monotonic()
+            with self._upload_client(len(content), next(rates, self._upload_rate)) as client:
                 obstore.put(client, name, content, mode=mode, use_multipart=False)
             if len(content) > SLOWEST_UPLOAD:
-                self._is_slow = time.monotonic() - began > self._silence / 2
+                self._is_slow = time.monotonic() - started_at > self._read_timeout / 2
 
         self._retry(attempt)
 
@@ -131,7 +131,7 @@ class BucketStore(ABC):
                 self._put(name, bytes(first), only_new=False)
                 return
             parts = itertools.chain(_drain(first), source)
-            with self._uploader(PART, self._upload_rate, retries_timeouts=True) as client:
+            with self._upload_client(PART, self._upload_rate, retries_timeouts=True) as client:
                 obstore.put(client, name, parts, chunk_size=PART, max_concurrency=PARTS_AT_ONCE)
 
     def read(self, name: str) -> Iterator[bytes]:
@@ -139,25 +139,25 @@ class BucketStore(ABC):
         with self._request("read", name):
             result = self._retry(lambda: obstore.get(self._bucket, name))
             size, version = result.meta["size"], result.meta["e_tag"]
-            done, waiting_since, retries = 0, time.monotonic(), 0
-            while done < size:
+            bytes_read, waiting_since, retries = 0, time.monotonic(), 0
+            while bytes_read < size:
                 try:
                     if retries:
-                        options: GetOptions = {"range": {"offset": done}}
+                        options: GetOptions = {"range": {"offset": bytes_read}}
                         result = obstore.get(self._bucket, name, options=options)
                         if (result.meta["size"], result.meta["e_tag"]) != (size, version):
                             raise store.unavailable(
                                 str(self), f"{name} changed while it was being read"
                             )
                     for chunk in result.stream(CHUNK):
-                        done += len(chunk)
+                        bytes_read += len(chunk)
                         yield bytes(chunk)
                         waiting_since, retries = time.monotonic(), 0
                 except exceptions.GenericError as error:
                     waited = time.monotonic() - waiting_since
-                    if not _is_transient(error) or waited > RESUME_SILENCES * self._silence:
+                    if not _is_transient(error) or waited > RESUME_SILENCES * self._read_timeout:
                         raise
-                    logger.debug("retrying the download of %s from byte %d", name, done)
+                    logger.debug("retrying the download of %s from byte %d", name, bytes_read)
                     clock.sleep(min(retries / 2, RETRY_SECONDS))
                 retries += 1
 
@@ -176,8 +176,8 @@ class BucketStore(ABC):
         folder = below.rpartition("/")[0]
 
         def attempt() -> list[tuple[str, int]]:
-            listed = obstore.list(self._bucket, prefix=folder or None, chunk_size=1000)
-            return [(item["path"], item["size"]) for page in listed for item in page]
+            pages = obstore.list(self._bucket, prefix=folder or None, chunk_size=1000)
+            return [(item["path"], item["size"]) for page in pages for item in page]
 
         with self._request("list", below):
             return sorted(entry for entry in self._retry(attempt) if entry[0].startswith(below))
@@ -189,10 +189,10 @@ class BucketStore(ABC):
                 self._retry(lambda: obstore.delete(self._bucket, name))
             except exceptions.PermissionDeniedError as error:
                 why = "the credentials do not have permission to delete objects"
-                do = f"grant {self.provider.right_to_delete}, or prune with other credentials"
-                raise store.unavailable(self._address, why, do) from error
+                advice = f"grant {self.provider.right_to_delete}, or prune with other credentials"
+                raise store.unavailable(self._address, why, advice) from error
 
-    def _client(self, timeout: float, retry_seconds: float = RETRY_SECONDS) -> Bucket:
+    def _get_client(self, timeout: float, retry_seconds: float = RETRY_SECONDS) -> Bucket:
         """Return a client that waits `timeout` for a reply, and for each further byte of it."""
         if (key := (timeout, retry_seconds)) not in self._clients:
             options: ClientConfig = {"timeout": _NEVER, "read_timeout": timedelta(seconds=timeout)}
@@ -218,16 +218,16 @@ class BucketStore(ABC):
         return ""
 
     @contextlib.contextmanager
-    def _uploader(
+    def _upload_client(
         self, size: int, rate: float, *, retries_timeouts: bool = False
     ) -> Iterator[Bucket]:
         """Yield a client whose timeout allows for `size` bytes. The timeout grows if it expires."""
-        needed = 0.75 + size / rate / self._silence
-        timeout = self._silence * 2 ** math.ceil(math.log2(needed))  # few distinct clients
+        needed = 0.75 + size / rate / self._read_timeout
+        timeout = self._read_timeout * 2 ** math.ceil(math.log2(needed))  # few distinct clients
         try:
-            yield self._client(timeout, 2 * timeout if retries_timeouts else RETRY_SECONDS)
+            yield self._get_client(timeout, 2 * timeout if retries_timeouts else RETRY_SECONDS)
         except exceptions.GenericError as error:
-            if _timed_out(error) and timeout > self._silence and rate <= SLOWEST_UPLOAD:
+            if _timed_out(error) and timeout > self._read_timeout and rate <= SLOWEST_UPLOAD:
                 self._upload_rate = max(self._upload_rate / 2, SLOWEST_UPLOAD / 16)
             raise
 
@@ -244,32 +244,32 @@ class BucketStore(ABC):
 
     @contextlib.contextmanager
     def _request(self, action: str, name: str) -> Iterator[None]:
-        with TimedRequest(logger, action, name or self), self._translated(name):
+        with TimedRequest(logger, action, name or self), self._translate_errors(name):
             yield
 
     @contextlib.contextmanager
-    def _translated(self, name: str) -> Iterator[None]:
+    def _translate_errors(self, name: str) -> Iterator[None]:
         try:
             yield
         except (exceptions.NotFoundError, FileNotFoundError) as error:
-            raise self._not_found(name, error) from error
+            raise self._not_found_error(name, error) from error
         except (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError) as error:
-            raise self._refusal(error) from error
+            raise self._access_error(error) from error
         except SettingsError as error:
-            do = error.do or f"check {self.provider.settings}"
-            raise store.unavailable(self._address, str(error), do) from error
+            advice = error.do or f"check {self.provider.settings}"
+            raise store.unavailable(self._address, str(error), advice) from error
         except exceptions.BaseError as error:
             raise self._failure(error) from error
 
-    def _refusal(self, error: Exception) -> ArchiveError:
-        why, do = failures.of_refusal(str(error), self.provider)
-        return store.unavailable(self._address, self._why_no_credentials() or why, do)
+    def _access_error(self, error: Exception) -> ArchiveError:
+        why, advice = failures.of_refusal(str(error), self.provider)
+        return store.unavailable(self._address, self._why_no_credentials() or why, advice)
 
     def _failure(self, error: Exception) -> ArchiveError:
-        why, do = failures.of_request(str(error), self.provider, self._name)
-        return store.unavailable(self._address, self._why_no_credentials() or why, do)
+        why, advice = failures.of_request(str(error), self.provider, self._name)
+        return store.unavailable(self._address, self._why_no_credentials() or why, advice)
 
-    def _not_found(self, name: str, error: Exception) -> ArchiveError:
+    def _not_found_error(self, name: str, error: Exception) -> ArchiveError:
         """Return the error for a 404, which may be about an object, a bucket or a user."""
         if failures.error_code(str(error)) in ("", "NoSuchKey", "BlobNotFound"):
             return store.lacking(self._address, name)

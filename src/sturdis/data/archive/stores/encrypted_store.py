@@ -55,13 +55,13 @@ class EncryptedStore:
     def create(self, name: str, content: bytes) -> None:
         """See `Store.create`. A new marker makes the store an encrypted one."""
         if name in MARKERS:
-            periods = self._periods or (KeyPeriod(0, self._chosen(())),)
+            periods = self._periods or (KeyPeriod(0, self._compute_recipients(())),)
             self._plain.create(name, key_periods.in_marker(content, periods))
             self._periods = periods
         elif not content and not _REVEALING.fullmatch(name):
             self.require_current_key()
             self._plain.create(name, content)
-        elif name.startswith(stores.PROBE) or not (recipients := self._recipients()):
+        elif name.startswith(stores.PROBE) or not (recipients := self._get_recipients()):
             self._plain.create(name, content)
         elif not content and (match := _REVEALING.fullmatch(name)):
             if not self.exists(name):
@@ -77,7 +77,7 @@ class EncryptedStore:
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
         """See `Store.upload`."""
-        recipients = () if name.startswith(stores.PROBE) else self._recipients()
+        recipients = () if name.startswith(stores.PROBE) else self._get_recipients()
         self._plain.upload(name, age.encrypt(chunks, recipients) if recipients else chunks)
 
     def read(self, name: str) -> Iterator[bytes]:
@@ -102,7 +102,7 @@ class EncryptedStore:
             # A flipped bit in the header looks like another key; only the marker tells them apart.
             self._read_marker()
             period = key_periods.period_of(name, self._periods or ())
-            if period is not None and period.opens_with(self._keys.secrets):
+            if period is not None and period.has_any_recipient(self._keys.secrets):
                 raise layout.damaged(name, "its header cannot be decrypted with its key") from error
             raise key_periods.wrong_key(name, period, self._keys.secrets) from error
 
@@ -114,12 +114,14 @@ class EncryptedStore:
 
     def objects(self, below: str = "", *more: Any, **options: Any) -> list[tuple[str, int]]:
         """See `Store.objects`."""
-        listed = self._plain.objects(below, *more, **options)
+        listing = self._plain.objects(below, *more, **options)
         hidden = {
-            name for name, size in listed if "accepted-" in name and size and _REVEALING.match(name)
+            name
+            for name, size in listing
+            if "accepted-" in name and size and _REVEALING.match(name)
         }
         if not hidden:
-            return listed
+            return listing
         for name in hidden - self._real_names.keys():
             try:
                 self._real_names[name] = b"".join(self.read(name)).decode(errors="replace")
@@ -128,7 +130,7 @@ class EncryptedStore:
                     raise
                 # The object keeps its random name, so it acknowledges no loss.
         real = {name: self._real_names[name] for name in hidden & self._real_names.keys()}
-        return sorted({(real[name], 0) if name in real else (name, size) for name, size in listed})
+        return sorted({(real[name], 0) if name in real else (name, size) for name, size in listing})
 
     def remove(self, name: str) -> None:
         """See `Store.remove`."""
@@ -148,7 +150,9 @@ class EncryptedStore:
         for period in periods:
             if not (period.recipients and all(map(age.is_public_key, period.recipients))):
                 raise layout.damaged(name, "it lists an invalid public key")
-        if periods and not any(candidate.opens_with(self._keys.secrets) for candidate in periods):
+        if periods and not any(
+            candidate.has_any_recipient(self._keys.secrets) for candidate in periods
+        ):
             raise key_periods.wrong_key(f"the backup at {self}", periods[-1], self._keys.secrets)
         if not self._is_archiver:
             self._periods = periods
@@ -168,18 +172,18 @@ class EncryptedStore:
         """The public keys of the secret keys that were given."""
         return frozenset(self._keys.secrets)
 
-    def not_given(self) -> frozenset[str]:
+    def get_unknown_recipients(self) -> frozenset[str]:
         """Return the current recipients in the marker that this process was not given.
 
         Raises:
             ArchiveError: `archive.key`; `archive.store`.
         """
-        named = frozenset(
+        current_recipients = frozenset(
             recipient for period in self.periods()[-1:] for recipient in period.recipients
         )
-        return named - self.public_keys - self._keys.recipients
+        return current_recipients - self.public_keys - self._keys.recipients
 
-    def chosen_recipients(self) -> tuple[str, ...]:
+    def select_recipients(self) -> tuple[str, ...]:
         """Return the recipients to encrypt for. Old ones are dropped only in a key rotation.
 
         Raises:
@@ -188,18 +192,18 @@ class EncryptedStore:
         """
         periods = self.periods()
         if self.public_keys - {recipient for period in periods for recipient in period.recipients}:
-            self._dropped = self.not_given()
-        self._recipients()
-        return self._chosen(periods)
+            self._dropped = self.get_unknown_recipients()
+        self._get_recipients()
+        return self._compute_recipients(periods)
 
-    def has_other_keys(self) -> bool:
+    def has_changed_recipients(self) -> bool:
         """Return whether our recipients differ from those of the last key period.
 
         Raises:
             ArchiveError: `archive.key`; `archive.store`.
         """
-        chosen = self.chosen_recipients()
-        return not self._periods or self._periods[-1].recipients != chosen
+        recipients = self.select_recipients()
+        return not self._periods or self._periods[-1].recipients != recipients
 
     def adopt_keys(self, marker: str, since_ms: int) -> None:
         """Use this process's keys from `since_ms`, when the caller starts a new chain or export.
@@ -207,18 +211,18 @@ class EncryptedStore:
         Raises:
             ArchiveError: `archive.key`, `archive.damaged`; `archive.store`.
         """
-        if self.has_other_keys():
-            periods = (*self.periods(), KeyPeriod(since_ms, self.chosen_recipients()))
+        if self.has_changed_recipients():
+            periods = (*self.periods(), KeyPeriod(since_ms, self.select_recipients()))
             content = b"".join(self._plain.read(marker))
             self.require_key(marker, content)  # rejects a damaged marker
             # Re-encrypt these first: the new keys alone must open the store-wide objects.
             for name in _summaries(self._plain.objects()):
-                self._encrypt_again(name, periods[-1])
+                self._reencrypt(name, periods[-1])
             self._plain.upload(marker, (key_periods.in_marker(content, periods),))
             self._periods = periods
         self._is_archiver = True
 
-    def _encrypt_again(self, name: str, period: KeyPeriod) -> None:
+    def _reencrypt(self, name: str, period: KeyPeriod) -> None:
         try:
             content = b"".join(self.read(name))
         except ArchiveError as error:
@@ -227,10 +231,10 @@ class EncryptedStore:
             return  # a summary can be rebuilt
         self._plain.upload(name, age.encrypt((content,), period.recipients))
 
-    def _chosen(self, periods: tuple[KeyPeriod, ...]) -> tuple[str, ...]:
+    def _compute_recipients(self, periods: tuple[KeyPeriod, ...]) -> tuple[str, ...]:
         return key_periods.recipients_for(self._keys, periods)
 
-    def _recipients(self) -> tuple[str, ...]:
+    def _get_recipients(self) -> tuple[str, ...]:
         """Return the recipients for new objects; empty only if the marker says it is plain.
 
         Raises:
@@ -238,16 +242,18 @@ class EncryptedStore:
         """
         if not (periods := self.periods()):
             # A marker can be forged: never write in the clear after reading encrypted objects.
-            return self._chosen(()) if self._periods is None or self._has_decrypted else ()
+            return (
+                self._compute_recipients(()) if self._periods is None or self._has_decrypted else ()
+            )
         self.require_current_key()
-        if unknown := self.not_given() - self._dropped:
+        if unknown := self.get_unknown_recipients() - self._dropped:
             raise key_periods.not_given(str(self), unknown, self._keys)
         current = self.public_keys.intersection(periods[-1].recipients)
         return tuple(sorted(current | self._keys.recipients))
 
     def require_current_key(self) -> None:
         """Raise an error if only outdated keys were provided."""
-        if (periods := self.periods()) and not periods[-1].opens_with(self._keys.secrets):
+        if (periods := self.periods()) and not periods[-1].has_any_recipient(self._keys.secrets):
             raise key_periods.wrong_key(f"the backup at {self}", periods[-1], self._keys.secrets)
 
     def _read_marker(self) -> None:
@@ -264,8 +270,8 @@ def _summaries(objects: Iterable[tuple[str, int]]) -> list[str]:
     names = [
         name for name, size in objects if size and not name.startswith((*MARKERS, stores.PROBE))
     ]
-    proofs = [name for name in names if name.startswith(layout.PROOFS)]
+    restore_tests = [name for name in names if name.startswith(layout.PROOFS)]
     store_wide = (
         name for name in names if not key_periods.has_time(name) or _REVEALING.fullmatch(name)
     )
-    return [*store_wide, *proofs[-1:]]
+    return [*store_wide, *restore_tests[-1:]]

@@ -34,8 +34,8 @@ def require_key(store: Store, name: str, marker: bytes) -> None:
     Raises:
         ArchiveError: `archive.key`; `archive.damaged`.
     """
-    if (keyed := _with_keys(store)) is not None:
-        keyed.require_key(name, marker)
+    if (encrypted := _with_keys(store)) is not None:
+        encrypted.require_key(name, marker)
     elif periods := key_periods.of_marker(name, marker):
         raise key_periods.no_key(f"the backup at {store}", periods[-1])
 
@@ -59,8 +59,8 @@ def require_current_key(store: Store) -> None:
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
-    if (keyed := _with_keys(store)) is not None:
-        keyed.require_current_key()
+    if (encrypted := _with_keys(store)) is not None:
+        encrypted.require_current_key()
 
 
 def refuse_encrypted(name: str, start: bytes) -> None:
@@ -79,14 +79,16 @@ def needs_new_chain(store: Store, chains: Sequence[Chain]) -> bool:
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
-    if (keyed := _with_keys(store)) is None:
+    if (encrypted := _with_keys(store)) is None:
         return False
-    if keyed.has_other_keys():
+    if encrypted.has_changed_recipients():
         return True
-    since_ms = keyed.periods()[-1].since_ms
-    if chains and chains[-1].begun_ms < since_ms:  # the last archiver ended right after the change
+    since_ms = encrypted.periods()[-1].since_ms
+    if (
+        chains and chains[-1].started_ms < since_ms
+    ):  # the last archiver ended right after the change
         return True
-    keyed.adopt_keys(layout.MARKER, since_ms)
+    encrypted.adopt_keys(layout.MARKER, since_ms)
     return False
 
 
@@ -96,8 +98,8 @@ def adopt_keys(store: Store, marker: str, since_ms: int) -> None:
     Raises:
         ArchiveError: `archive.key`, `archive.damaged`; `archive.store`.
     """
-    if (keyed := _with_keys(store)) is not None:
-        keyed.adopt_keys(marker, since_ms)
+    if (encrypted := _with_keys(store)) is not None:
+        encrypted.adopt_keys(marker, since_ms)
 
 
 def has_keys(store: Store) -> bool:
@@ -111,10 +113,10 @@ def locked(store: Store, name: str) -> KeyPeriod | None:
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
-    if (keyed := _with_keys(store)) is None:
+    if (encrypted := _with_keys(store)) is None:
         return None
-    period = key_periods.period_of(name, keyed.periods())
-    return period if period and not period.opens_with(keyed.public_keys) else None
+    period = key_periods.period_of(name, encrypted.periods())
+    return period if period and not period.has_any_recipient(encrypted.public_keys) else None
 
 
 def openable(store: Store, chains: Sequence[Chain]) -> list[Chain]:
@@ -137,10 +139,10 @@ def unopened(store: Store, times_ms: Sequence[int]) -> Unopened | None:
 def searchable(store: Store, chains: Sequence[Chain]) -> tuple[list[Chain], Unopened | None]:
     """Return the restorable chains after the last undecryptable one, and the part left out."""
     restorable = [chain for chain in chains if chain.snapshots]
-    left_out = unopened(store, [chain.begun_ms for chain in restorable])
+    skipped = unopened(store, [chain.started_ms for chain in restorable])
     return [
-        chain for chain in restorable if not left_out or chain.begun_ms >= left_out.until_ms
-    ], left_out
+        chain for chain in restorable if not skipped or chain.started_ms >= skipped.until_ms
+    ], skipped
 
 
 @contextmanager
@@ -161,10 +163,15 @@ def announce(store: Store, tell: Callable[[Encrypted], None]) -> None:
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
-    if (keyed := _with_keys(store)) is not None:
-        chosen = keyed.chosen_recipients()
-        before = keyed.periods()[-1].recipients if keyed.periods() else ()
-        tell(Encrypted(chosen, tuple(recipient for recipient in before if recipient not in chosen)))
+    if (encrypted := _with_keys(store)) is not None:
+        recipients = encrypted.select_recipients()
+        previous = encrypted.periods()[-1].recipients if encrypted.periods() else ()
+        tell(
+            Encrypted(
+                recipients,
+                tuple(recipient for recipient in previous if recipient not in recipients),
+            )
+        )
 
 
 class EarlierKeys(Struct, frozen=True):
@@ -196,21 +203,25 @@ def coverage(store: Store) -> Coverage | None:
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
     """
-    keyed = _with_keys(store)
-    if keyed is None or not (periods := keyed.periods()):
+    encrypted = _with_keys(store)
+    if encrypted is None or not (periods := encrypted.periods()):
         return None
     names: list[str] = []
     if periods[1:] or periods[0].since_ms:
         names = [name for name, size in store.objects() if size]
     # The last restore test before each key change was re-encrypted.
-    proofs = {
+    restore_tests = {
         key_periods.period_of(name, periods): name
         for name in names
         if name.startswith(layout.PROOFS)
     }
-    counts = Counter(key_periods.period_of(name, periods) for name in {*names} - {*proofs.values()})
+    counts = Counter(
+        key_periods.period_of(name, periods) for name in {*names} - {*restore_tests.values()}
+    )
     earlier = (
-        EarlierKeys(after.since_ms, period.recipients, period.opens_with(keyed.public_keys))
+        EarlierKeys(
+            after.since_ms, period.recipients, period.has_any_recipient(encrypted.public_keys)
+        )
         for period, after in pairwise(periods)
         if counts[period] and not {*periods[-1].recipients} <= {*period.recipients}
     )
@@ -219,5 +230,5 @@ def coverage(store: Store) -> Coverage | None:
         periods[0].since_ms,
         tuple(earlier),
         counts[None],
-        not_given=tuple(sorted(keyed.not_given())),
+        not_given=tuple(sorted(encrypted.get_unknown_recipients())),
     )

@@ -85,8 +85,8 @@ def of_refusal(message: str, provider: Provider) -> tuple[str, str]:
     if code == "RequestTimeTooSkewed":
         return f"this machine's clock is wrong{detail}", "correct the clock, then try again"
     why = "access is denied" if code in _DENIED else "the credentials are refused"
-    do = f"check {provider.credentials}, and that they have read, write and list permissions"
-    return why + detail, do
+    advice = f"check {provider.credentials}, and that they have read, write and list permissions"
+    return why + detail, advice
 
 
 def of_request(message: str, provider: Provider, bucket: str) -> tuple[str, str]:
@@ -114,15 +114,15 @@ def of_request(message: str, provider: Provider, bucket: str) -> tuple[str, str]
 def _of_connection(message: str, provider: Provider, host: str) -> tuple[str, str]:
     if "InvalidCertificate" in message:
         variable = provider.private_ca
-        do = f"check the endpoint's host name. For a private CA, set {variable} to its PEM file"
-        return "the endpoint's TLS certificate is not trusted", do
+        advice = f"check the endpoint's host name. For a private CA, set {variable} to its PEM file"
+        return "the endpoint's TLS certificate is not trusted", advice
     if "InvalidContentType" in message:
         why = f"the TLS handshake with {host} failed, because it does not use TLS"
         return why, f"check the scheme (http or https) and the port of {provider.endpoint}"
-    do = f"check {provider.endpoint}, your network and any proxy, then try again"
-    for words, cause in _NETWORK.items():
-        if words in message:
-            return f"cannot reach {host}: {cause}", do
+    advice = f"check {provider.endpoint}, your network and any proxy, then try again"
+    for pattern, cause in _NETWORK.items():
+        if pattern in message:
+            return f"cannot reach {host}: {cause}", advice
     return summary(message), ""
 
 
@@ -130,14 +130,14 @@ def of_disk(error: OSError, root: str) -> tuple[str, str]:
     """Return the reason and the fix for an error in a directory."""
     detail = f"{error.strerror}: {error.filename or root}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        do = "free some disk space, or delete old restore points with `archive prune`"
-        return f"the disk is full ({detail})", do
+        advice = "free some disk space, or delete old restore points with `archive prune`"
+        return f"the disk is full ({detail})", advice
     if error.errno == errno.EROFS:
-        do = "mount it with write access, or use another backup location"
-        return f"the file system is read-only ({detail})", do
+        advice = "mount it with write access, or use another backup location"
+        return f"the file system is read-only ({detail})", advice
     if error.errno in (errno.EACCES, errno.EPERM):
-        do = f"give this user access to {root}, or run the command as the directory's owner"
-        return f"this user may not read or write the directory ({detail})", do
+        advice = f"give this user access to {root}, or run the command as the directory's owner"
+        return f"this user may not read or write the directory ({detail})", advice
     if error.errno in (errno.ENOTDIR, errno.EEXIST):
         return f"a file is in the place of a directory ({detail})", "pass the path of a directory"
     return detail, ""

@@ -32,9 +32,9 @@ class FolderStore:
     def create(self, name: str, content: bytes) -> None:
         """See `Store.create`."""
         path = self._root / name
-        with self._request("create", name), self._temporary_file(path, (content,)) as unfinished:
+        with self._request("create", name), self._temporary_file(path, (content,)) as temp_path:
             try:
-                os.link(unfinished, path)
+                os.link(temp_path, path)
             except FileExistsError:
                 if path.read_bytes() != content:
                     raise ExistsError(name) from None
@@ -43,8 +43,8 @@ class FolderStore:
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
         """See `Store.upload`."""
         path = self._root / name
-        with self._request("upload", name), self._temporary_file(path, chunks) as unfinished:
-            unfinished.replace(path)
+        with self._request("upload", name), self._temporary_file(path, chunks) as temp_path:
+            temp_path.replace(path)
             sync_folder(path.parent)
 
     def read(self, name: str) -> Iterator[bytes]:
@@ -90,16 +90,16 @@ class FolderStore:
         if not path.parent.is_dir():
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             sync_folder(path.parent.parent)
-        descriptor, unfinished = tempfile.mkstemp(prefix=UNFINISHED, dir=path.parent)  # mode 0600
+        descriptor, temp_path = tempfile.mkstemp(prefix=UNFINISHED, dir=path.parent)  # mode 0600
         try:
             with os.fdopen(descriptor, "wb") as file:
                 file.writelines(chunks)
                 file.flush()
                 os.fsync(file.fileno())
             self._has_existed = True
-            yield Path(unfinished)
+            yield Path(temp_path)
         finally:
-            Path(unfinished).unlink(missing_ok=True)
+            Path(temp_path).unlink(missing_ok=True)
 
     def _require_root(self) -> None:
         # Never recreate a root that has vanished: its disk may have been unmounted.
@@ -112,11 +112,11 @@ class FolderStore:
 
     @contextlib.contextmanager
     def _request(self, action: str, name: str) -> Iterator[None]:
-        with TimedRequest(logger, action, name or self), self._translated(name):
+        with TimedRequest(logger, action, name or self), self._translate_errors(name):
             yield
 
     @contextlib.contextmanager
-    def _translated(self, name: str) -> Iterator[None]:
+    def _translate_errors(self, name: str) -> Iterator[None]:
         try:
             yield
         except FileNotFoundError as error:

@@ -97,25 +97,27 @@ def _type_field(credentials: str | bytes) -> str:
 class GoogleStore(_Untried):
     """A `Store` at gs://BUCKET/PREFIX."""
 
-    _is_tried = False
+    _is_verified = False
 
     def create(self, name: str, content: bytes) -> None:
         """See `Store.create`."""
-        self._try_contract()
+        self._verify_contract()
         super().create(name, content)
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
         """See `Store.upload`."""
-        self._try_contract()
+        self._verify_contract()
         super().upload(name, chunks)
 
-    def _try_contract(self) -> None:
-        if self._is_tried:
+    def _verify_contract(self) -> None:
+        if self._is_verified:
             return
-        if breach := contract.breach(_Untried(self._name, self._prefix, silence=self._silence)):
-            do = (
+        if violation := contract.breach(
+            _Untried(self._name, self._prefix, silence=self._read_timeout)
+        ):
+            advice = (
                 "access the bucket as s3:// with an HMAC key and AWS_ENDPOINT_URL, or use "
                 "another backup location"
             )
-            raise store.unavailable(str(self), f"in a test, {breach}", do)
-        self._is_tried = True
+            raise store.unavailable(str(self), f"in a test, {violation}", advice)
+        self._is_verified = True

@@ -42,7 +42,7 @@ class KeyPeriod(Struct, frozen=True):
     recipients: tuple[str, ...]
     """Public keys, sorted. The secret key of any of them opens the objects."""
 
-    def opens_with(self, public_keys: Collection[str]) -> bool:
+    def has_any_recipient(self, public_keys: Collection[str]) -> bool:
         """Return whether one of these keys is among the recipients."""
         return any(recipient in public_keys for recipient in self.recipients)
 
@@ -80,8 +80,8 @@ def recipients_for(keys: Keys, periods: Sequence[KeyPeriod]) -> tuple[str, ...]:
     A key that is new to the store replaces the others, which are then only used for decryption. Key
     order therefore does not matter, and `age-keygen >> key` rotates the key.
     """
-    known = {key for period in periods for key in period.recipients}
-    active = {key for key in keys.secrets if key not in known}
+    known_keys = {key for period in periods for key in period.recipients}
+    active = {key for key in keys.secrets if key not in known_keys}
     if not active:
         active = {key for key in keys.secrets if key in periods[-1].recipients}
     return tuple(sorted(active | keys.recipients))
@@ -98,10 +98,10 @@ def period_of(name: str, periods: Sequence[KeyPeriod]) -> KeyPeriod | None:
     An object without a time is written anew when the keys change.
     """
     match = _TIME.search(name)
-    begun = [
+    started_periods = [
         period for period in periods if not match or layout.compact(period.since_ms) <= match[0]
     ]
-    return begun[-1] if begun else None
+    return started_periods[-1] if started_periods else None
 
 
 def no_key(what: str, period: KeyPeriod | None = None) -> ArchiveError:

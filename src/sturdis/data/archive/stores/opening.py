@@ -28,15 +28,15 @@ def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
     Raises:
         UsageError: `usage.store`, `usage.key`.
     """
-    store, given = _open_plain(address), keys.load(os.environ)
-    if given is None and key_files:
-        given = keys.load({keys.KEY_FILE_VARIABLE: os.pathsep.join(key_files)})
-    logger.debug("backup location: %s, encryption key: %s", store, given is not None)
-    if given is None:
+    store, encryption_keys = _open_plain(address), keys.load(os.environ)
+    if encryption_keys is None and key_files:
+        encryption_keys = keys.load({keys.KEY_FILE_VARIABLE: os.pathsep.join(key_files)})
+    logger.debug("backup location: %s, encryption key: %s", store, encryption_keys is not None)
+    if encryption_keys is None:
         return store
     from sturdis.data.archive.stores.encrypted_store import EncryptedStore
 
-    return EncryptedStore(store, given)
+    return EncryptedStore(store, encryption_keys)
 
 
 def _open_plain(address: str) -> Store:
@@ -44,7 +44,7 @@ def _open_plain(address: str) -> Store:
         return _open_folder(os.path.abspath(os.path.expanduser(address)))  # noqa: PTH100, PTH111
     try:
         parts = urlsplit(address)
-        place = unquote(parts.path)
+        path = unquote(parts.path)
     except ValueError as error:
         raise _refusal("it is not a valid URL") from error
     if parts.username or parts.password:
@@ -56,11 +56,11 @@ def _open_plain(address: str) -> Store:
         raise _refusal(
             "the URL cannot have a query or a fragment. In a path, write ? as %3F and # as %23"
         )
-    is_here = parts.scheme == "file" and parts.netloc in ("", "localhost")
-    if is_here and place.startswith("/"):
-        return _open_folder(place)
+    is_local = parts.scheme == "file" and parts.netloc in ("", "localhost")
+    if is_local and path.startswith("/"):
+        return _open_folder(path)
     if is_bucket(address) and parts.hostname:
-        return _open_bucket(parts.scheme, parts.netloc, place.strip("/"))
+        return _open_bucket(parts.scheme, parts.netloc, path.strip("/"))
     raise _refusal("it is neither a path nor a bucket URL")
 
 

@@ -44,10 +44,10 @@ class S3Store(BucketStore):
 
     def __init__(self, bucket: str, prefix: str, *, silence: float = REQUEST_SECONDS) -> None:
         self._settings: aws.Settings | None = None
-        self._no_credentials = ""
+        self._credentials_error = ""
         """Why the profile gave no credentials. obstore would report that as a plain refusal."""
-        when = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "")
-        self._sends_checksum = when.lower() != "when_required"
+        checksum_mode = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "")
+        self._sends_checksum = checksum_mode.lower() != "when_required"
         super().__init__(bucket, prefix, silence=silence)
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
@@ -56,31 +56,31 @@ class S3Store(BucketStore):
             super().upload(name, chunks)
         except ArchiveError as error:
             # Some providers refuse a checksum only for parts. The caller tries again.
-            if self._refuses_checksum(error.__cause__):
-                self._send_checksum(on=False)
+            if self._is_checksum_rejected(error.__cause__):
+                self._set_checksum_enabled(on=False)
             raise
 
     def _put(self, name: str, content: bytes, *, only_new: bool) -> None:
         try:
             super()._put(name, content, only_new=only_new)
         except exceptions.GenericError as error:
-            if not self._refuses_checksum(error):
+            if not self._is_checksum_rejected(error):
                 raise
-            self._send_checksum(on=False)
+            self._set_checksum_enabled(on=False)
             try:
                 super()._put(name, content, only_new=only_new)
             except exceptions.GenericError:  # it was not the checksum
-                self._send_checksum(on=True)
+                self._set_checksum_enabled(on=True)
                 raise
 
-    def _refuses_checksum(self, error: BaseException | None) -> bool:
+    def _is_checksum_rejected(self, error: BaseException | None) -> bool:
         if not self._sends_checksum or not isinstance(error, exceptions.GenericError):
             return False
         reply = str(error).partition("status code: 400")[2].lower()
         is_damaged = "mismatch" in reply or "baddigest" in reply
         return is_not_implemented(error) or ("checksum" in reply and not is_damaged)
 
-    def _send_checksum(self, *, on: bool) -> None:
+    def _set_checksum_enabled(self, *, on: bool) -> None:
         self._sends_checksum = on
         self._clients = {}
 
@@ -99,16 +99,19 @@ class S3Store(BucketStore):
             config=config,
             client_options=options,
             retry_config=retries,
-            credential_provider=settings.credentials and self._noting(settings.credentials),
+            credential_provider=settings.credentials
+            and self._wrap_credential_provider(settings.credentials),
         )
 
-    def _noting(self, provider: "Callable[[], S3Credential]") -> "Callable[[], S3Credential]":
+    def _wrap_credential_provider(
+        self, provider: "Callable[[], S3Credential]"
+    ) -> "Callable[[], S3Credential]":
         def provide() -> "S3Credential":
-            self._no_credentials = ""
+            self._credentials_error = ""
             try:
                 return provider()
             except SettingsError as error:
-                self._no_credentials = str(error)
+                self._credentials_error = str(error)
                 raise
 
         return provide
@@ -119,14 +122,16 @@ class S3Store(BucketStore):
         from sturdis.data.archive.stores.s3_region import find_region  # urllib costs memory
 
         configured = self._settings.region
-        region = find_region(self._name, self._settings, self._silence)
+        region = find_region(self._name, self._settings, self._read_timeout)
         if region and region != configured:
             why = f"the bucket is in the region {region}, but the request was for {configured}"
-            do = f"set AWS_REGION={region}, then try again"
+            advice = f"set AWS_REGION={region}, then try again"
         else:
             why = f"S3 reports that the bucket is not at this endpoint in the region {configured}"
-            do = "set AWS_REGION to the bucket's region, and check AWS_ENDPOINT_URL if it is set"
-        return store.unavailable(self._address, why, do)
+            advice = (
+                "set AWS_REGION to the bucket's region, and check AWS_ENDPOINT_URL if it is set"
+            )
+        return store.unavailable(self._address, why, advice)
 
     def _why_no_credentials(self) -> str:
-        return self._no_credentials
+        return self._credentials_error

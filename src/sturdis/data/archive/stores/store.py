@@ -56,8 +56,8 @@ def exists(store: Store, name: str) -> bool:
     Raises:
         ArchiveError: `archive.store`.
     """
-    if (ask := getattr(store, "exists", None)) is not None:
-        return bool(ask(name))
+    if (check_exists := getattr(store, "exists", None)) is not None:
+        return bool(check_exists(name))
     return name in dict(store.objects(name))
 
 

@@ -78,19 +78,19 @@ class StreamBackup:
             advice = status.advice or Advice(str(self.store))
         else:
             server.require_one_server("archive status", FOR_A_CLUSTER)
-            advice = advice or Advice.of(str(self.store), server)
-            with Link(server.address) as link:
-                status = status_of(self.store, link, advice=advice)
+            advice = advice or Advice.from_server(str(self.store), server)
+            with Link(server.address) as conn:
+                status = status_of(self.store, conn, advice=advice)
                 if status.chain and status.chain.server and status.behind is None:
-                    suspected = _unseen_restart(status.chain, link)
+                    suspected = _unseen_restart(status.chain, conn)
                     is_unattended = any(fault.code == "no_archiver" for fault in status.faults)
                     if is_unattended and suspected is None and use != "routine":
                         try:
-                            unrecorded_losses += self._compare_jobs(status.chain, link, advice)
+                            unrecorded_losses += self._compare_jobs(status.chain, conn, advice)
                         except unrecorded.ComparisonError as error:
                             notes.append(f"{NOT_COMPARED}: {error}")
                 if use == "restore":
-                    deleted = self._quiet(status, server, link)
+                    deleted = self._find_quiet_losses(status, server, conn)
         values = {"chain": status.chain, "behind": status.behind, "losses": status.losses}
         recorded_losses = evictions.joined(as_loss(loss, advice) for loss in status.losses)
         result = Status(
@@ -107,25 +107,25 @@ class StreamBackup:
         )
         return with_restores(result, self.store, server)
 
-    def _compare_jobs(self, chain: ArchivedChain, link: Link, advice: Advice) -> Iterator[Loss]:
+    def _compare_jobs(self, chain: ArchivedChain, conn: Link, advice: Advice) -> Iterator[Loss]:
         """Yield the loss of jobs that were deleted after the backup's last write, if any were."""
-        deleted = unrecorded.find_lost_queues(self.store, segments.chains(self.store)[-1], link)
-        calls = client.info(link, "commandstats") if deleted else {}
+        deleted = unrecorded.find_lost_queues(self.store, segments.chains(self.store)[-1], conn)
+        calls = client.info(conn, "commandstats") if deleted else {}
         was_flushed = not isinstance(calls, Unseen) and replies.calls(calls, "flushall", "flushdb")
-        expected = lease.expected(self.store)
+        rules = lease.expected(self.store)
         kinds = {}
         jobs = 0
         for cause, lost in deleted:
             kind = "flush" if cause == "obliterate" and was_flushed else cause
-            if not expected.excuses(kind, lost.queue):
+            if not rules.allows_deletion(kind, lost.queue):
                 kinds[lost.queue] = kind
                 jobs += lost.jobs
         if not kinds:
             return
         point = chain.positions[1]
         queues = tuple(kinds)
-        is_of_all_queues = len(kinds) == len(deleted)
-        names = units.listed([queue.short for queue in queues], evictions.SHOWN_QUEUES)
+        affects_all_queues = len(kinds) == len(deleted)
+        names = units.listed([queue.short_name for queue in queues], evictions.SHOWN_QUEUES)
         into = (lost_jobs.target_for(advice.target, queues), *advice.options)
         yield Loss(
             time_ms=chain.end_ms,
@@ -134,31 +134,33 @@ class StreamBackup:
             queues=queues,
             jobs=jobs,
             is_certain=True,
-            is_of_all_queues=is_of_all_queues,
+            is_of_all_queues=affects_all_queues,
             description=f"the server has lost {units.counted(jobs, 'job')} of {names} since the "
             f"backup's last write at {shown_time(chain.end_ms)}. Some of them may have run",
             advice=lost_jobs.loss_command(
-                advice.store, point, () if is_of_all_queues else queues, into
+                advice.store, point, () if affects_all_queues else queues, into
             ),
             is_recorded=False,
         )
 
-    def _quiet(self, status: run.Status, server: Reached, link: Link) -> list[QuietLoss]:
+    def _find_quiet_losses(
+        self, status: run.Status, server: Reached, conn: Link
+    ) -> list[QuietLoss]:
         """Return recent deletions that trigger no alert and have not been restored."""
         since_ms = clock.now_ms() - QUIET_MS
         events = self.deletions(since_ms, SEARCH_SECONDS).events
-        of_servers = (loss for loss in status.of_failed_jobs if loss.time_ms >= since_ms)
-        losses = [*of_servers, *quiet.of_events(events, lease.expected(self.store))]
+        server_losses = (loss for loss in status.of_failed_jobs if loss.time_ms >= since_ms)
+        losses = [*server_losses, *quiet.of_events(events, lease.expected(self.store))]
         losses.sort(key=lambda loss: loss.time_ms)
-        with scripts.allowed(link, f"{server.name} does not allow reading its queues"):
-            return [loss for loss in losses[-KEPT_QUIET:] if not quiet.is_restored(link, loss)]
+        with scripts.allowed(conn, f"{server.name} does not allow reading its queues"):
+            return [loss for loss in losses[-KEPT_QUIET:] if not quiet.is_restored(conn, loss)]
 
     def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:
         """See `Backup.points`."""
         chains = segments.chains(self.store)
-        chosen = chains[-last:]
-        described = (inventory.describe(self.store, chain) for chain in chosen)
-        return len(chains) - len(chosen), map(_point, described)
+        selected = chains[-last:]
+        summaries = (inventory.describe(self.store, chain) for chain in selected)
+        return len(chains) - len(selected), map(_point, summaries)
 
     def ranges(self) -> Ranges:
         """See `Backup.ranges`."""
@@ -176,7 +178,7 @@ class StreamBackup:
         return [
             inventory.describe(self.store, before).positions[1]
             for before, after in pairwise(chains)
-            if after.begun_ms >= since_ms and after.history != before.history
+            if after.started_ms >= since_ms and after.history != before.history
         ]
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
@@ -195,15 +197,19 @@ class StreamBackup:
             return takewhile(lambda _segment: time.monotonic() < deadline, stream)
 
         chains = segments.chains(self.store)
-        begun = [chain for chain in chains if chain.begun_ms <= since_ms]
-        index, accidents = Index(self.store), list[deletions.Event]()
-        for chain in reversed(chains[max(0, len(begun) - 1) :]):
-            events = deletions.grouped(index.counted(chain, index.traces(chain, read), ()))
+        older_chains = [chain for chain in chains if chain.started_ms <= since_ms]
+        index, bulk_deletions = Index(self.store), list[deletions.Event]()
+        for chain in reversed(chains[max(0, len(older_chains) - 1) :]):
+            events = deletions.grouped(
+                index.add_job_counts(chain, index.iter_traces(chain, read), ())
+            )
             recent = (event for event in events if event.time_ms >= since_ms)
-            accidents += (event for event in recent if event.kind in deletions.ACCIDENTS)
-        accidents.sort(key=lambda event: event.time_ms)
-        range_end = inventory.describe(self.store, begun[-1]).positions[1] if begun else ""
-        return Deletions(accidents, time.monotonic() < deadline, range_end)
+            bulk_deletions += (event for event in recent if event.kind in deletions.ACCIDENTS)
+        bulk_deletions.sort(key=lambda event: event.time_ms)
+        range_end = (
+            inventory.describe(self.store, older_chains[-1]).positions[1] if older_chains else ""
+        )
+        return Deletions(bulk_deletions, time.monotonic() < deadline, range_end)
 
     def prune(self, days: float, agree: Callable[[Expired], None], *, dry_run: bool) -> Pruned:
         """See `Backup.prune`."""
@@ -211,7 +217,7 @@ class StreamBackup:
         loss = expired.held_by
         if loss is None:
             return Pruned(expired, [])
-        return Pruned(expired, [f"{KEPT_FOR_LOSS} {loss}:\n{loss.advice(self.address)}"])
+        return Pruned(expired, [f"{KEPT_FOR_LOSS} {loss}:\n{loss.format_advice(self.address)}"])
 
     def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:
         """See `Backup.accept`."""
@@ -246,8 +252,8 @@ def as_loss(shrinkage: Shrinkage, advice: Advice) -> Loss:
         is_certain=not shrinkage.unknown,
         is_of_all_queues=not (shrinkage.is_partly_accepted or shrinkage.cause in OF_ONE_QUEUE),
         description=str(shrinkage),
-        advice=shrinkage.advice(advice.store, advice.target, advice.options),
-        noticed_ms=Chain(shrinkage.chain, (), ()).begun_ms if shrinkage.cause == "restart" else 0,
+        advice=shrinkage.format_advice(advice.store, advice.target, advice.options),
+        noticed_ms=Chain(shrinkage.chain, (), ()).started_ms if shrinkage.cause == "restart" else 0,
         came_back=shrinkage.came_back,
         command=_FLUSHES.get(shrinkage.cause, ""),
     )
@@ -262,9 +268,9 @@ def _as_quiet(loss: QuietLoss) -> Loss:
     )  # fmt: skip
 
 
-def _unseen_restart(chain: ArchivedChain, link: Link) -> Loss | None:
+def _unseen_restart(chain: ArchivedChain, conn: Link) -> Loss | None:
     """Return a possible loss at the archive's end if the server's replication history differs."""
-    info = client.info(link, "replication")
+    info = client.info(conn, "replication")
     if isinstance(info, Unseen) or is_of_server(chain, info):
         return None
     return Loss(
@@ -296,15 +302,15 @@ def _point(chain: ArchivedChain) -> Point:
 
 
 def _verified_point(verified: Verified) -> Point:
-    listed, unknown = _point(verified.chain), ""
+    point, unknown = _point(verified.chain), ""
     if verified.unknown:
         begin = shown_time(verified.chain.begin_ms)
         unknown = f"the range from {begin} was not read: {verified.unknown}"
     values = {"read": verified.size, "damage": list(verified.damage), "advice": verified.advice}
     return Point(
-        columns=listed.columns,
-        values={**listed.values, **values, "unknown": verified.unknown or None},
-        problems=[problem for problem in listed.problems if problem not in verified.damage],
+        columns=point.columns,
+        values={**point.values, **values, "unknown": verified.unknown or None},
+        problems=[problem for problem in point.problems if problem not in verified.damage],
         damage=verified.damage,
         is_damaged=bool(verified.damage),
         advice=verified.advice,

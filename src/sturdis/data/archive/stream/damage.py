@@ -132,8 +132,8 @@ def recheck_after(store: Store, error: SturdisError) -> Finding | None:
     if isinstance(error, ArchiveError) and error.code in CODES:
         with suppress(ArchiveError):
             restorable = [chain.name for chain in segments.chains(store) if chain.snapshots]
-            if (named := error.object_name.partition("/")[0]) in restorable[:-1]:
-                recheck(store, named)
+            if (chain_name := error.object_name.partition("/")[0]) in restorable[:-1]:
+                recheck(store, chain_name)
             return recheck(store)
     return None
 
@@ -151,16 +151,19 @@ def recording_damage(store: Store) -> Iterator[None]:
 
 
 def _read_to_end(store: Store, chain: Chain) -> Damage | None:
-    place = chain.snapshots[-1]
-    later = [stored for stored in chain.segments if stored.behind > place.number]
+    snapshot = chain.snapshots[-1]
+    later_segments = [stored for stored in chain.segments if stored.next_number > snapshot.number]
     try:
-        record = segments.read_record(store, chain, place)
-        deque(segments.read_snapshot(store, chain, place, record), maxlen=0)
-        deque(segments.read_chained(store, chain, later, place.number, record.link), maxlen=0)
+        record = segments.read_record(store, chain, snapshot)
+        deque(segments.read_snapshot(store, chain, snapshot, record), maxlen=0)
+        deque(
+            segments.read_chained(store, chain, later_segments, snapshot.number, record.chain_end),
+            maxlen=0,
+        )
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
-        return Damage(chain.name, place.number, error.what, error.why)
+        return Damage(chain.name, snapshot.number, error.what, error.why)
     return None
 
 

@@ -54,18 +54,27 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
     """Summarize a chain from its object names, first snapshot record and last segment."""
     size = sum(stored.size for stored in chain.segments)
     count = sum(stored.count for stored in chain.segments)
-    first = chain.snapshots[0] if chain.snapshots else Place(1, 0, chain.begun_ms)
-    begin = layout.position(chain.history, first.offset)
+    first = chain.snapshots[0] if chain.snapshots else Place(1, 0, chain.started_ms)
+    start_position = layout.position(chain.history, first.offset)
     if not chain.snapshots:
         why = (
             "its snapshot is incomplete, because it is still being saved or the backup process "
             "was stopped"
         )
-        begun = chain.begun_ms
+        started_ms = chain.started_ms
         return ArchivedChain(
-            chain.name, begun, begun, (begin, begin), chain.history, "", 0, 0, size, (why,)
+            chain.name,
+            started_ms,
+            started_ms,
+            (start_position, start_position),
+            chain.history,
+            "",
+            0,
+            0,
+            size,
+            (why,),
         )
-    problems = [f"segment {number} is missing" for number in chain.missing()]
+    problems = [f"segment {number} is missing" for number in chain.find_missing_segments()]
     last = chain.last
     end_ms, offset, history = last.time_ms, last.offset, chain.history
     record = None
@@ -78,11 +87,11 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
         if error.code not in UNREADABLE:
             raise
         problems.append(f"{error.what}: {error.why}")
-    recorded = None if encryption.locked(store, chain.name) else damage.recorded(store, chain)
-    if recorded and str(recorded) not in problems:
-        problems.append(str(recorded))
+    damage_record = None if encryption.locked(store, chain.name) else damage.recorded(store, chain)
+    if damage_record and str(damage_record) not in problems:
+        problems.append(str(damage_record))
     return ArchivedChain(
-        chain.name, first.time_ms, end_ms, (begin, layout.position(history, offset)), history,
+        chain.name, first.time_ms, end_ms, (start_position, layout.position(history, offset)), history,
         record.server if record else "", record.keys if record else 0, count, size,
         tuple(problems),
     )  # fmt: skip
@@ -124,10 +133,10 @@ def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[Verified]
             continue
         verifier = _ChainVerifier(store, chain)
         for place in chain.snapshots:
-            verifier.snapshot(place)
+            verifier.verify_snapshot(place)
         for number, stored in enumerate(chain.segments, start=1):
             tell(number, len(chain.segments))
-            verifier.segments(stored)
+            verifier.verify_segments(stored)
         is_suspect = verifier.damage or damage.is_marked(store, chain.name)
         finding = damage.recheck(store, chain.name) if is_suspect else None
         advice = finding.advice if finding and chain is newest else ""
@@ -142,35 +151,35 @@ class _ChainVerifier:
         self._chain = chain
         self._links: dict[int, ChainEnd] = {}
         """For each segment that follows a snapshot, the offset and hash that it must continue."""
-        self._before: ChainEnd | None = None
+        self._previous_end: ChainEnd | None = None
         """The end of the previous segment; None after damage."""
         self.size = 0
         self.damage: list[str] = []
 
-    def snapshot(self, place: Place) -> None:
+    def verify_snapshot(self, place: Place) -> None:
         """Read a snapshot."""
         try:
             record = segments.read_record(self._store, self._chain, place)
-            self._links[place.number] = record.link
+            self._links[place.number] = record.chain_end
             chunks = segments.read_snapshot(self._store, self._chain, place, record)
             self.size += sum(map(len, chunks))
         except ArchiveError as error:
             self._record_damage(error)
 
-    def segments(self, stored: SegmentObject) -> None:
+    def verify_segments(self, stored: SegmentObject) -> None:
         """Read the next object with segments."""
-        name = self._chain.segment(stored)
+        name = self._chain.segment_name(stored)
         try:
             for number, segment in enumerate(
                 segments.read_segments(self._store, self._chain, (stored,)), start=stored.number
             ):
                 self.size += len(segment.body)
-                for link in (self._before, self._links.get(number)):
+                for link in (self._previous_end, self._links.get(number)):
                     if link is not None:
                         layout.require_successor(name, segment.head, number, link)
-                self._before = ChainEnd(segment.head.end, segment.sha256)
+                self._previous_end = ChainEnd(segment.head.end, segment.sha256)
         except ArchiveError as error:
-            self._before = None
+            self._previous_end = None
             self._record_damage(error)
 
     def _record_damage(self, error: ArchiveError) -> None:

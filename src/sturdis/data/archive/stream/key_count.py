@@ -37,15 +37,15 @@ def is_far_less(after: int, before: int) -> bool:
 def keys_at_end(store: Store, chain: Chain) -> tuple[int, bool]:
     """Return the last recorded key count of a chain, and whether no write followed it."""
     snapshot, is_at_end = chain.snapshots[-1], True
-    later = [stored for stored in chain.segments if stored.behind > snapshot.number]
-    for stored in reversed(later[-TAIL_OBJECTS:]):
-        heads = [segment.head for segment in segments.read_segments(store, chain, (stored,))]
-        for head in reversed(heads):
-            if head.keys is not UNSET:
-                return head.keys, is_at_end
-            is_at_end &= head.start == head.end
+    later_segments = [stored for stored in chain.segments if stored.next_number > snapshot.number]
+    for stored in reversed(later_segments[-TAIL_OBJECTS:]):
+        headers = [segment.head for segment in segments.read_segments(store, chain, (stored,))]
+        for header in reversed(headers):
+            if header.keys is not UNSET:
+                return header.keys, is_at_end
+            is_at_end &= header.start == header.end
     keys = segments.read_record(store, chain, snapshot).keys
-    return keys, is_at_end and len(later) <= TAIL_OBJECTS
+    return keys, is_at_end and len(later_segments) <= TAIL_OBJECTS
 
 
 class KeyCount:

@@ -41,11 +41,11 @@ def how_to_get(archived: str) -> str:
         return "add --server PATH with a binary of the version that was backed up"
     line = "{}.{}".format(*release.version)
     is_packaged = release.product == "redis" and release.version[:2] in _PACKAGED
-    program, folder = f"{release.product}-server", f"./{release.product}-{line}"
-    package = f"{program}={line}" if is_packaged else f"'{program}>={line}'"
+    binary, folder = f"{release.product}-server", f"./{release.product}-{line}"
+    package = f"{binary}={line}" if is_packaged else f"'{binary}>={line}'"
     return (
         f"install it with `micromamba create --yes --prefix {folder} --channel conda-forge "
-        f"{package}`, then add --server {folder}/bin/{program}. If the data needs modules, pass a "
+        f"{package}`, then add --server {folder}/bin/{binary}. If the data needs modules, pass a "
         "script that starts the server with them"
     )
 
@@ -80,10 +80,10 @@ def restore_problems(store: Store, chains: Sequence[Chain], proof: Proof | None)
         archived, installed = servers.parse_release(record.server), binaries.installed()
         if archived is None or any(servers.can_read(server, archived) for server in installed):
             return []
-        is_proven = proof is not None and proof.time_ms >= chain.begun_ms
+        is_tested = proof is not None and proof.time_ms >= chain.started_ms
         if translating_server(installed) is None:
             error = no_reader(record.server, _shown_installed(installed))
-        elif not is_proven and (left_out := _read_left_out(store, chain, record)):
+        elif not is_tested and (left_out := _read_left_out(store, chain, record)):
             error = only_queues(record.server, left_out)
         else:
             return []
@@ -98,27 +98,29 @@ def _read_left_out(store: Store, chain: Chain, record: SnapshotRecord) -> tuple[
     """Return what translating a chain's latest point would drop. Large chains are skipped."""
     from sturdis.data.archive.stream.translation import Translator
 
-    place, translator = chain.snapshots[-1], Translator()
-    later = [stored for stored in chain.segments if stored.behind > place.number]
-    stream_bytes = later[-1].place.offset - place.offset if later else 0
-    if record.size + stream_bytes > READ_BYTES or len(later) > READ_OBJECTS:
+    position, translator = chain.snapshots[-1], Translator()
+    later_segments = [stored for stored in chain.segments if stored.next_number > position.number]
+    stream_bytes = later_segments[-1].place.offset - position.offset if later_segments else 0
+    if record.size + stream_bytes > READ_BYTES or len(later_segments) > READ_OBJECTS:
         return ()
-    snapshot = b"".join(segments.read_snapshot(store, chain, place, record))
-    deque(translator.snapshot(snapshot), maxlen=0)
-    for segment in segments.read_chained(store, chain, later, place.number, record.link):
-        translator.stream(segment.body)
-    return translator.left_out()
+    snapshot = b"".join(segments.read_snapshot(store, chain, position, record))
+    deque(translator.translate_snapshot(snapshot), maxlen=0)
+    for segment in segments.read_chained(
+        store, chain, later_segments, position.number, record.chain_end
+    ):
+        translator.translate_stream(segment.body)
+    return translator.list_omitted()
 
 
 def _shown_installed(installed: Sequence[Release]) -> str:
-    releases = ", ".join(map(str, installed)) or "none"
-    return f"a restore first loads it into a temporary Redis server. Installed: {releases}"
+    versions = ", ".join(map(str, installed)) or "none"
+    return f"a restore first loads it into a temporary Redis server. Installed: {versions}"
 
 
 def limits(archived: Release, installed: Sequence[Release]) -> Iterator[RestoreLimited]:
     """Yield the reasons why an exact restore of a release is not possible on this machine."""
     # A newer version may write nothing new. If it does, the restore test reports exactly what.
-    may_translate = archived.known or archived.newer_than_tables
+    may_translate = archived.is_known or archived.is_newer_than_known
     is_translated = may_translate and translating_server(installed) is not None
     if not is_translated and not any(servers.can_follow(server, archived) for server in installed):
         yield RestoreLimited(
@@ -126,7 +128,7 @@ def limits(archived: Release, installed: Sequence[Release]) -> Iterator[RestoreL
             _shown_installed(installed),
             f"put {archived} or newer on PATH, or restore with --server PATH",
         )
-    if archived.too_old:
+    if archived.is_too_old:
         yield RestoreLimited(
             f"keys of {archived} may expire later after a restore than they would have",
             "it replicates a time to live, not a time of expiry, so the time starts again",
@@ -138,7 +140,7 @@ def with_limits(notify: Callable[[Notice], None]) -> Callable[[Notice], None]:
     """Wrap `notify` to also report restore limitations once per server version."""
     reported: set[str] = set()
 
-    def extended(notice: Notice) -> None:
+    def wrapper(notice: Notice) -> None:
         if isinstance(notice, SnapshotBegun | Followed) and notice.server not in reported:
             reported.add(notice.server)
             if archived := servers.parse_release(notice.server):
@@ -146,4 +148,4 @@ def with_limits(notify: Callable[[Notice], None]) -> Callable[[Notice], None]:
                     notify(limit)
         notify(notice)
 
-    return extended
+    return wrapper

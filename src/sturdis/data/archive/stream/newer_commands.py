@@ -146,46 +146,46 @@ def is_about_producers(name: bytes, words: Words) -> bool:
     return name in (b"XCFGSET", b"XIDMPRECORD")
 
 
-def _set(words: Words) -> Sequence[Words]:
-    for at in range(3, len(words)):
-        if words[at].upper() in _SET_CONDITIONS:
-            return ((*words[:at], *words[at + 2 :]),)
-    return (words,)
+def _set(args: Words) -> Sequence[Words]:
+    for index in range(3, len(args)):
+        if args[index].upper() in _SET_CONDITIONS:
+            return ((*args[:index], *args[index + 2 :]),)
+    return (args,)
 
 
-def _msetex(words: Words) -> Sequence[Words]:
-    end = 2 + 2 * int(words[1])
-    expiry = [word for word in words[end:] if word.upper() not in (b"NX", b"XX")]
-    return [(b"SET", words[at], words[at + 1], *expiry) for at in range(2, end, 2)]
+def _msetex(args: Words) -> Sequence[Words]:
+    end = 2 + 2 * int(args[1])
+    expiry = [arg for arg in args[end:] if arg.upper() not in (b"NX", b"XX")]
+    return [(b"SET", args[index], args[index + 1], *expiry) for index in range(2, end, 2)]
 
 
-def _fields_last(words: Words) -> Sequence[Words]:
+def _fields_last(args: Words) -> Sequence[Words]:
     """Reorder a command such as HSETEX so that FIELDS comes last; Redis 8.4 takes any order."""
-    name = words[0].upper()
-    start = [word.upper() for word in words].index(b"FIELDS", 2)
-    end = start + 2 + int(words[start + 1]) * (2 if name == b"HSETEX" else 1)
-    options = [*words[2:start], *words[end:]]
+    name = args[0].upper()
+    start = [arg.upper() for arg in args].index(b"FIELDS", 2)
+    end = start + 2 + int(args[start + 1]) * (2 if name == b"HSETEX" else 1)
+    options = [*args[2:start], *args[end:]]
     if name != b"HSETEX":
-        options.sort(key=lambda word: not word.isdigit())  # the time comes first
-    supported = (word for word in options if word.upper() not in (b"FNX", b"FXX"))
-    return ((name, words[1], *supported, *words[start:end]),)
+        options.sort(key=lambda arg: not arg.isdigit())  # the time comes first
+    supported = (arg for arg in options if arg.upper() not in (b"FNX", b"FXX"))
+    return ((name, args[1], *supported, *args[start:end]),)
 
 
-def _stream_options(words: Words) -> tuple[dict[bytes, bytes], int]:
+def _stream_options(args: Words) -> tuple[dict[bytes, bytes], int]:
     """Parse XADD or XTRIM options. Return each one's last argument, and the next index."""
-    options, at = {}, 2
-    while at < len(words) and (option := words[at].upper()) in _STREAM_OPTIONS:
-        at += _STREAM_OPTIONS[option]
-        if option in (b"MAXLEN", b"MINID") and words[at] in (b"=", b"~"):
-            at += 1  # a server replaces ~ and its threshold by what it has trimmed to
-        options[option] = words[at]
-        at += 1
-    return options, at
+    options, index = {}, 2
+    while index < len(args) and (option := args[index].upper()) in _STREAM_OPTIONS:
+        index += _STREAM_OPTIONS[option]
+        if option in (b"MAXLEN", b"MINID") and args[index] in (b"=", b"~"):
+            index += 1  # a server replaces ~ and its threshold by what it has trimmed to
+        options[option] = args[index]
+        index += 1
+    return options, index
 
 
-def _add_or_trim(words: Words) -> Sequence[Words]:
-    key, (options, end) = words[1], _stream_options(words)
-    entry = words[end:]
+def _add_or_trim(args: Words) -> Sequence[Words]:
+    key, (options, end) = args[1], _stream_options(args)
+    entry = args[end:]
     if entry and entry[0] == b"*":  # it got no id: a duplicate of an idempotent message
         return ()
     commands: list[Words] = [(b"XADD", key, *entry)] if entry else []
@@ -198,14 +198,14 @@ def _add_or_trim(words: Words) -> Sequence[Words]:
     return commands
 
 
-def _on_entries(words: Words) -> Sequence[Words]:
+def _on_entries(args: Words) -> Sequence[Words]:
     """Translate XDELEX, XACKDEL or XNACK, whose options may stand on either side of IDS."""
-    name, key = words[0].upper(), words[1]
-    group, arguments = (b"", words[2:]) if name == b"XDELEX" else (words[2], words[3:])
-    capitals = [word.upper() for word in arguments]
-    start = capitals.index(b"IDS")
+    name, key = args[0].upper(), args[1]
+    group, arguments = (b"", args[2:]) if name == b"XDELEX" else (args[2], args[3:])
+    upper_args = [arg.upper() for arg in arguments]
+    start = upper_args.index(b"IDS")
     end = start + 2 + int(arguments[start + 1])
-    ids, options = arguments[start + 2 : end], capitals[:start] + capitals[end:]
+    ids, options = arguments[start + 2 : end], upper_args[:start] + upper_args[end:]
     policy = options[0] if options else _KEEP_REFERENCES
     if name == b"XDELEX" and policy == _KEEP_REFERENCES:
         return ((b"XDEL", key, *ids),)
@@ -220,21 +220,21 @@ def _script(key: bytes, *arguments: bytes) -> Words:
     return (b"EVALSHA", _STREAM_SCRIPT_ID, b"1", key, *arguments)
 
 
-def _bitop(words: Words) -> Sequence[Words]:
-    if words[1].upper() not in _SHARED_BIT_OPERATIONS:
+def _bitop(args: Words) -> Sequence[Words]:
+    if args[1].upper() not in _SHARED_BIT_OPERATIONS:
         raise ValueError("unknown operation")
-    return (words,)
+    return (args,)
 
 
-def _combine_sorted_sets(words: Words) -> Sequence[Words]:
-    if any(word.upper() == b"COUNT" for word in words[3 + int(words[2]) :]):
+def _combine_sorted_sets(args: Words) -> Sequence[Words]:
+    if any(arg.upper() == b"COUNT" for arg in args[3 + int(args[2]) :]):
         raise ValueError("unknown aggregation")
-    return (words,)
+    return (args,)
 
 
 _TRANSLATIONS: Mapping[bytes, Callable[[Words], Sequence[Words]]] = {
     b"SET": _set,
-    b"DELEX": lambda words: ((b"DEL", words[1]),),
+    b"DELEX": lambda args: ((b"DEL", args[1]),),
     b"MSETEX": _msetex,
     b"BITOP": _bitop,
     **dict.fromkeys((b"HPEXPIREAT", b"HSETEX"), _fields_last),

@@ -54,22 +54,22 @@ class StreamCommand(Struct, frozen=True):
         """The command name in uppercase."""
         return self.words[0].upper()
 
-    def is_of_queue(self, queue: bytes) -> bool:
+    def affects_queue(self, queue: bytes) -> bool:
         """Return whether it writes a key of a queue, given as `name` or `prefix:name`."""
         return any(b":%b:" % queue in b":" + key for key in keys_of(self.name, self.words))
 
-    def names_job(self, job: bytes, queue: bytes = b"") -> bool:
+    def references_job(self, job: bytes, queue: bytes = b"") -> bool:
         """Return whether a key, a member or an event refers to a job; values never match."""
         owner = rb"(.*:)?%b" % re.escape(queue) if queue else rb".*:.*"
         job_key = re.compile(rb"%b:%b(:(%b))?" % (owner, re.escape(job), _JOB_PARTS), re.DOTALL)
-        name, words = self.name, self.words
-        if any(map(job_key.fullmatch, keys_of(name, words))):
+        name, args = self.name, self.words
+        if any(map(job_key.fullmatch, keys_of(name, args))):
             return True
         if name == b"XADD":
-            return (b"jobId", job) in zip(words[-2::-2], words[::-2], strict=False)
-        if name not in _MEMBERS or words[1].endswith((b":logs", b":data", b":marker")):
+            return (b"jobId", job) in zip(args[-2::-2], args[::-2], strict=False)
+        if name not in _MEMBERS or args[1].endswith((b":logs", b":data", b":marker")):
             return False
-        return any(word == job or job_key.fullmatch(word) for word in members_of(name, words))
+        return any(arg == job or job_key.fullmatch(arg) for arg in members_of(name, args))
 
 
 def keys_of(name: bytes, words: Sequence[bytes]) -> Sequence[bytes]:
@@ -109,15 +109,15 @@ def units(segment: Segment) -> Iterator[Unit]:
     offset = start = head.start - segment.prefix
     db, in_transaction = 0, False
     writes: list[Write] = []
-    for at in range(0, len(body), _FEED_BYTES):
-        reader.feed(body[at : at + _FEED_BYTES])
-        while words := reader.gets():
-            offset += len(hiredis.pack_command(tuple(words)))
-            name = words[0].upper()
+    for pos in range(0, len(body), _FEED_BYTES):
+        reader.feed(body[pos : pos + _FEED_BYTES])
+        while args := reader.gets():
+            offset += len(hiredis.pack_command(tuple(args)))
+            name = args[0].upper()
             if name not in _FRAMING:
-                writes.append((db, name, words))
+                writes.append((db, name, args))
             elif name == b"SELECT":
-                db = int(words[1])
+                db = int(args[1])
             elif name not in NOISE:
                 in_transaction = name == b"MULTI"
             if not in_transaction:
@@ -133,27 +133,27 @@ def commands(body: bytes) -> Iterator[StreamCommand]:
     Raises:
         StreamError: The bytes are not valid RESP.
     """
-    at, db, unit = 0, 0, 0
+    pos, db, unit = 0, 0, 0
     in_transaction = False
-    while at < len(body):
-        begin, words = at, []
-        count = resp.COUNT.match(body, at)
+    while pos < len(body):
+        start, args = pos, []
+        count = resp.COUNT.match(body, pos)
         if count is None:
-            raise StreamError(at)
-        at = count.end()
-        for _word in range(int(count[1])):
-            length = resp.LENGTH.match(body, at)
+            raise StreamError(pos)
+        pos = count.end()
+        for _index in range(int(count[1])):
+            length = resp.LENGTH.match(body, pos)
             if length is None:
-                raise StreamError(at)
-            at = length.end() + int(length[1]) + 2
-            words.append(body[length.end() : at - 2])
-        name = words[0].upper()
+                raise StreamError(pos)
+            pos = length.end() + int(length[1]) + 2
+            args.append(body[length.end() : pos - 2])
+        name = args[0].upper()
         if not in_transaction:
-            unit = begin
+            unit = start
         in_transaction = name == b"MULTI" or (in_transaction and name != b"EXEC")
         if name == b"SELECT":
-            db = int(words[1])
-        yield StreamCommand(unit, db, tuple(words))
+            db = int(args[1])
+        yield StreamCommand(unit, db, tuple(args))
 
 
 def has_flush(body: bytes) -> bool:

@@ -87,9 +87,11 @@ def lost_master(info: Mapping[str, str]) -> str:
     master = f"{info.get('master_host')}:{info.get('master_port')}"
     if info.get("master_link_status") != "up":
         return f"the server is a replica, and its link to the master {master} is down"
-    silent = replies.number(info, "master_last_io_seconds_ago")
-    if silent > QUIET_SECONDS:
-        return f"the server is a replica, and its master {master} has been silent for {silent}s"
+    idle_seconds = replies.number(info, "master_last_io_seconds_ago")
+    if idle_seconds > QUIET_SECONDS:
+        return (
+            f"the server is a replica, and its master {master} has been silent for {idle_seconds}s"
+        )
     return ""
 
 
@@ -122,7 +124,7 @@ class Primary(AbstractContextManager["Primary"]):
         return " ".join(servers.told(self.info)) if self.info else ""
 
     @property
-    def histories(self) -> tuple[str, ...]:
+    def replication_ids(self) -> tuple[str, ...]:
         """The replication ID, and the previous one if the server was promoted."""
         ids = (self.info.get(name, "") for name in ("master_replid", "master_replid2"))
         return tuple(history for history in ids if history.strip("0"))
@@ -132,7 +134,7 @@ class Primary(AbstractContextManager["Primary"]):
         """The key count when the connection was made."""
         return count_keys(self.info)
 
-    def require_backlog_room(self) -> None:
+    def require_backlog_headroom(self) -> None:
         """Refuse to attach if the replication backlog would push the server over its maxmemory.
 
         Raises:
@@ -146,7 +148,7 @@ class Primary(AbstractContextManager["Primary"]):
                 do=shortfall.fix,
             )
 
-    def follow(self, history: str, offset: int) -> Continued | FullResync:
+    def send_psync(self, history: str, offset: int) -> Continued | FullResync:
         """Request the stream after `offset` with PSYNC. Pass `?` and -1 for a full resync.
 
         Raises:
@@ -166,13 +168,13 @@ class Primary(AbstractContextManager["Primary"]):
                 why="its replication stream contains only some of the keys",
                 do=USE_EXPORTS,
             )
-        self._ask(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
+        self._execute(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
         product, version = servers.told(self.info)
         if product == "valkey" and replies.fields_expire(self.info):
             # Valkey aborts a snapshot with expiring fields unless the replica states its version.
-            self._ask(b"REPLCONF", b"version", version.encode())
-        wanted = offset if offset < 0 else offset + 1
-        reply = self._ask(b"PSYNC", history.encode(), b"%d" % wanted)
+            self._execute(b"REPLCONF", b"version", version.encode())
+        psync_offset = offset if offset < 0 else offset + 1
+        reply = self._execute(b"PSYNC", history.encode(), b"%d" % psync_offset)
         match reply.split():
             case [b"+FULLRESYNC", new_history, start]:
                 return FullResync(new_history.decode(), int(start))
@@ -185,9 +187,9 @@ class Primary(AbstractContextManager["Primary"]):
                 why=lost_master(self.info) or reply[1:].decode(errors="replace"),
                 do="wait until the server has loaded its data",
             )
-        raise self._refused(reply)
+        raise self._refused_error(reply)
 
-    def _refused(self, reply: bytes) -> ArchiveError:
+    def _refused_error(self, reply: bytes) -> ArchiveError:
         return ArchiveError(
             "archive.refused",
             f"{self._address} does not allow replication",
@@ -196,7 +198,7 @@ class Primary(AbstractContextManager["Primary"]):
             "On a managed server, " + USE_EXPORTS,
         )
 
-    def snapshot(self) -> Iterator[bytes]:
+    def read_snapshot(self) -> Iterator[bytes]:
         """Yield the snapshot that the server announced.
 
         Raises:
@@ -204,7 +206,7 @@ class Primary(AbstractContextManager["Primary"]):
         """
         head = b""
         try:
-            for chunk in self._snapshot():
+            for chunk in self._read_snapshot_chunks():
                 if len(head) < RDB_HEAD:
                     head += chunk[: RDB_HEAD - len(head)]
                     self.stream_db = stream_db(head)
@@ -212,15 +214,15 @@ class Primary(AbstractContextManager["Primary"]):
         except TargetError as error:
             if self._stop.is_set():
                 raise
-            raise self._lost(f"{error.why}, {OVERFLOW}") from error
+            raise self._connection_lost_error(f"{error.why}, {OVERFLOW}") from error
 
-    def _snapshot(self) -> Iterator[bytes]:
+    def _read_snapshot_chunks(self) -> Iterator[bytes]:
         head = self._read_line()
         if head.startswith(b"$EOF:"):
             yield from self._read_until(head[5:])
             return
         if not head.startswith(b"$"):
-            raise self._lost(head.decode(errors="replace"))
+            raise self._connection_lost_error(head.decode(errors="replace"))
         remaining = int(head[1:])
         while remaining:
             chunk = self._receive_more()
@@ -230,11 +232,11 @@ class Primary(AbstractContextManager["Primary"]):
 
     def _read_until(self, mark: bytes) -> Iterator[bytes]:
         buffer = b""
-        while (at := buffer.find(mark)) < 0:
+        while (index := buffer.find(mark)) < 0:
             yield buffer[:-MARK]
             buffer = buffer[-MARK:] + self._receive_more()
-        yield buffer[:at]
-        self._unread = buffer[at + MARK :]
+        yield buffer[:index]
+        self._unread = buffer[index + MARK :]
 
     def receive(self, seconds: float) -> bytes:
         """Return the bytes that arrive within `seconds`, if any.
@@ -251,9 +253,9 @@ class Primary(AbstractContextManager["Primary"]):
         except TimeoutError:
             return b""
         except OSError as error:
-            raise self._lost(error.strerror or str(error)) from error
+            raise self._connection_lost_error(error.strerror or str(error)) from error
         if not received:
-            raise self._lost("the server closed the connection")
+            raise self._connection_lost_error("the server closed the connection")
         return received
 
     def require_alive(self, received: int, silence: float) -> None:
@@ -267,8 +269,8 @@ class Primary(AbstractContextManager["Primary"]):
             TargetError: `target.lost`.
         """
         try:
-            with Link(self._address) as link:
-                info = client.info(link, "replication")
+            with Link(self._address) as conn:
+                info = client.info(conn, "replication")
         except SturdisError as error:
             why = f"and a new connection fails too: {error.why}"
         else:
@@ -282,7 +284,9 @@ class Primary(AbstractContextManager["Primary"]):
         if why:
             self._unread = self.receive(1.0)  # a PING may have been sent just now
             if not self._unread:
-                raise self._lost(f"the replication link was silent for {silence:.0f}s, {why}")
+                raise self._connection_lost_error(
+                    f"the replication link was silent for {silence:.0f}s, {why}"
+                )
 
     def acknowledge(self, offset: int) -> None:
         """Send REPLCONF ACK for an offset.
@@ -292,18 +296,18 @@ class Primary(AbstractContextManager["Primary"]):
         """
         self._send(b"REPLCONF", b"ACK", b"%d" % offset)
 
-    def _ask(self, *words: bytes) -> bytes:
-        with TimedRequest(logger, words[0].decode(), self._address.without_login()) as timed:
-            self._send(*words)
+    def _execute(self, *args: bytes) -> bytes:
+        with TimedRequest(logger, args[0].decode(), self._address.without_login()) as timed:
+            self._send(*args)
             reply = self._read_line()
             timed.result = reply.partition(b" ")[0].decode("latin-1")
             return reply
 
-    def _send(self, *words: bytes) -> None:
+    def _send(self, *args: bytes) -> None:
         try:
-            self._socket.sendall(client.packed(words))
+            self._socket.sendall(client.packed(args))
         except OSError as error:
-            raise self._lost(error.strerror or str(error)) from error
+            raise self._connection_lost_error(error.strerror or str(error)) from error
 
     def _read_line(self) -> bytes:
         """Return the next line, skipping the empty ones that keep the link alive."""
@@ -318,10 +322,10 @@ class Primary(AbstractContextManager["Primary"]):
         end = time.monotonic() + SYNC_SECONDS
         while time.monotonic() < end:
             if self._stop.is_set():
-                raise self._lost("it was asked to stop")
+                raise self._connection_lost_error("it was asked to stop")
             if received := self.receive(LOOK_SECONDS):
                 return received
-        raise self._lost(f"the server was silent for {SYNC_SECONDS:.0f}s")
+        raise self._connection_lost_error(f"the server was silent for {SYNC_SECONDS:.0f}s")
 
-    def _lost(self, why: str) -> TargetError:
+    def _connection_lost_error(self, why: str) -> TargetError:
         return link_errors.connection_lost(self._address, why)

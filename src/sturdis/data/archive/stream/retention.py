@@ -8,13 +8,13 @@ from sturdis.data.archive.layout import BEGUN, RECORD, Chain, Place
 
 def oldest_snapshot_to_keep(chains: Sequence[Chain], until_ms: int) -> tuple[Chain, Place] | None:
     """Return the snapshot that a restore to `until_ms` starts from; None if all are later."""
-    begun = [
+    candidates = [
         chain for chain in chains if chain.snapshots and chain.snapshots[0].time_ms <= until_ms
     ]
-    if not begun:
+    if not candidates:
         return None
-    first = begun[-1]  # earlier chains end before this one starts
-    return first, [place for place in first.snapshots if place.time_ms <= until_ms][-1]
+    first = candidates[-1]  # earlier chains end before this one starts
+    return first, [position for position in first.snapshots if position.time_ms <= until_ms][-1]
 
 
 needed = oldest_snapshot_to_keep
@@ -34,9 +34,9 @@ def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tup
     if (oldest := oldest_snapshot_to_keep(chains, until_ms)) is None:
         return ()
     first, snapshot = oldest
-    proofs = [name for name in names if name.startswith(layout.PROOFS)]
+    restore_tests = [name for name in names if name.startswith(layout.PROOFS)]
     end = f"{layout.PROOFS}{layout.compact(until_ms)}"
-    removed = [name for name in proofs[:-1] if name < end]
+    removed = [name for name in restore_tests[:-1] if name < end]
     removed += _expired_index(names, first.name, snapshot.offset)
     for name in names:
         part = layout.parse(name)
@@ -45,7 +45,7 @@ def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tup
             removed.append(name)
         if part is None or part.chain > first.name:
             continue
-        is_before = part.kind != BEGUN and part.stored.behind <= snapshot.number
+        is_before = part.kind != BEGUN and part.stored.next_number <= snapshot.number
         if part.chain < first.name or is_before:
             removed.append(name)
     return tuple(sorted(removed, key=lambda name: not name.endswith(RECORD)))
@@ -54,5 +54,5 @@ def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tup
 def _expired_index(names: Sequence[str], chain: str, offset: int) -> list[str]:
     """Return the deletion index objects that end before the given offset in a chain."""
     parts = {name: start for name in names if (start := layout.parse_index(name))}
-    begun = [name for name, start in parts.items() if start <= (chain, offset)]
-    return begun[:-1] if begun and parts[begun[-1]][0] == chain else begun
+    candidates = [name for name, start in parts.items() if start <= (chain, offset)]
+    return candidates[:-1] if candidates and parts[candidates[-1]][0] == chain else candidates

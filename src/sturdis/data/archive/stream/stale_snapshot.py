@@ -88,8 +88,8 @@ def read_risk(address: Address) -> Risk | None:
     """
     info: Mapping[str, str] = {}
     config: dict[str, str] = {}
-    with suppress(AccessError, TargetError), Link(address) as link:
-        reply = client.info(link)
+    with suppress(AccessError, TargetError), Link(address) as conn:
+        reply = client.info(conn)
         if not isinstance(reply, Mapping):
             return None
         info = reply
@@ -99,7 +99,7 @@ def read_risk(address: Address) -> Risk | None:
         is_restricted = address.username not in (None, "", "default")
         is_safe_by_default = assess_risk(info, {}) is None
         if info.get("aof_enabled") != "1" and not (is_restricted and is_safe_by_default):
-            settings = link.call_all([("CONFIG", "GET", name) for name in SETTINGS])
+            settings = conn.call_all([("CONFIG", "GET", name) for name in SETTINGS])
             config = {pair[0]: pair[1] for pair in map(replies.texts, settings) if pair[1:]}
     return assess_risk(info, config)
 

@@ -41,7 +41,7 @@ class Translator:
 
     def __init__(self) -> None:
         self._db = 0
-        self._newer_keys: dict[Key, str] = {}
+        self._unsupported_keys: dict[Key, str] = {}
         """Keys that are left out, with their types."""
         self._untranslated: dict[str, None] = {}
         """Other data that is left out. Later commands may have spread its effect to any key."""
@@ -49,61 +49,61 @@ class Translator:
         self._has_script = False
         self._field_expiries = bytearray()
 
-    def left_out(self) -> tuple[str, ...]:
+    def list_omitted(self) -> tuple[str, ...]:
         """Return the keys and other data that only a newer server can hold at this point."""
-        keys = (f"{_shown(key)} ({kind})" for key, kind in sorted(self._newer_keys.items()))
+        keys = (f"{_shown(key)} ({kind})" for key, kind in sorted(self._unsupported_keys.items()))
         return (*keys, *self._untranslated)
 
     def idempotent_streams(self) -> tuple[str, ...]:
         """Return the streams that keep their entries but lose their idempotency state."""
         return tuple(map(_shown, sorted(self._idempotent)))
 
-    def snapshot(self, data: Data) -> Iterator[bytes]:
-        """Yield the translated snapshot. The stream then begins with `after_snapshot`.
+    def translate_snapshot(self, data: Data) -> Iterator[bytes]:
+        """Yield the translated snapshot. The stream then begins with `get_field_expiry_commands`.
 
         Raises:
             ValueError: It has an unknown type, or is damaged; also `IndexError`.
         """
         crc = 0
-        for chunk in self._records(Reader(data)):
+        for chunk in self._translate_records(Reader(data)):
             crc = checksum.crc64(chunk, crc)
             yield chunk
         yield crc.to_bytes(records.CHECKSUM_BYTES, "little")
 
-    def after_snapshot(self) -> bytes:
+    def get_field_expiry_commands(self) -> bytes:
         """Return the commands that set hash field expiries, which the older RDB format lacks."""
         return bytes(self._field_expiries)
 
-    def stream(self, body: bytes) -> bytes:
+    def translate_stream(self, body: bytes) -> bytes:
         """Return the translation of whole units of the stream, without MULTI and EXEC."""
         reader, translated = hiredis.Reader(), []
-        for at in range(0, len(body), _FEED_BYTES):
-            reader.feed(body[at : at + _FEED_BYTES])
-            while words := reader.gets():
-                if (name := words[0].upper()) not in _WITHOUT_EFFECT:
-                    translated.append(_packed(self._command(name, words)))
+        for offset in range(0, len(body), _FEED_BYTES):
+            reader.feed(body[offset : offset + _FEED_BYTES])
+            while args := reader.gets():
+                if (name := args[0].upper()) not in _WITHOUT_EFFECT:
+                    translated.append(_packed(self._translate_command(name, args)))
         return b"".join(translated)
 
-    def _records(self, reader: Reader) -> Iterator[bytes]:
+    def _translate_records(self, reader: Reader) -> Iterator[bytes]:
         if reader.format is None:
             raise ValueError("it is not an RDB")
         yield str(downgrade.shared_format(reader.format)).encode()
-        copied = at = records.HEADER_BYTES
-        while (record := reader.read(at)).kind != records.EOF:
-            at = record.end
+        copied = offset = records.HEADER_BYTES
+        while (record := reader.read(offset)).kind != records.EOF:
+            offset = record.end
             if record.key is None:
-                replacement = self._opcode(reader, record)
+                replacement = self._translate_opcode(reader, record)
             else:
-                replacement = self._key(reader, record, record.key)
+                replacement = self._translate_key(reader, record, record.key)
             if replacement is not None:
                 yield reader.data[copied : record.start] + replacement
-                copied = at
-            elif at - copied >= _CHUNK:
-                yield reader.data[copied:at]
-                copied = at
+                copied = offset
+            elif offset - copied >= _CHUNK:
+                yield reader.data[copied:offset]
+                copied = offset
         yield reader.data[copied : record.start + 1]
 
-    def _opcode(self, reader: Reader, record: Record) -> bytes | None:
+    def _translate_opcode(self, reader: Reader, record: Record) -> bytes | None:
         """Return the replacement for an opcode's record; None to keep it unchanged."""
         if record.kind == records.SELECTDB:
             self._db = record.numbers[0]
@@ -113,21 +113,21 @@ class Translator:
         is_dropped = record.kind in (records.MODULE_AUX, records.SLOT_INFO, HASH_TEMPLATE)
         return b"" if is_dropped else None
 
-    def _key(self, reader: Reader, record: Record, name: bytes) -> bytes | None:
+    def _translate_key(self, reader: Reader, record: Record, name: bytes) -> bytes | None:
         """Return the replacement for a key's record; None to keep it unchanged."""
         value = downgrade.value_of(reader, record)
         if isinstance(value, NewerType):
-            self._newer_keys[self._db, name] = value.name
+            self._unsupported_keys[self._db, name] = value.name
             return b""
         if downgrade.has_metadata(reader.data, record):
             self._untranslated[f"{_shown((self._db, name))} (metadata of a module)"] = None
         elif value is None:
             return None
-        if value is not None and (commands := self._complete(name, value)):
+        if value is not None and (commands := self._build_expiry_commands(name, value)):
             self._field_expiries += _packed([(b"SELECT", b"%d" % self._db), *commands])
         return downgrade.with_value(reader.data, record, value)
 
-    def _complete(self, name: bytes, value: Value) -> list[Words]:
+    def _build_expiry_commands(self, name: bytes, value: Value) -> list[Words]:
         """Return the commands that set a value's field expiries, and note dropped IDMP state."""
         if value.had_producers:
             self._idempotent.add((self._db, name))
@@ -136,96 +136,97 @@ class Translator:
             for field, expiry in value.field_expiries
         ]
 
-    def _command(self, name: bytes, words: Words) -> Sequence[Words]:
-        kind, keys = newer_commands.newer_type(name, words)
+    def _translate_command(self, name: bytes, args: Words) -> Sequence[Words]:
+        kind, keys = newer_commands.newer_type(name, args)
         if kind:
-            self._newer_keys.update(((self._db, key), kind) for key in keys)
+            self._unsupported_keys.update(((self._db, key), kind) for key in keys)
             return ()
         try:
-            if newer_commands.is_about_producers(name, words):
-                self._idempotent.add((self._db, words[1]))
+            if newer_commands.is_about_producers(name, args):
+                self._idempotent.add((self._db, args[1]))
             if name in (b"RESTORE", b"RESTORE-ASKING"):
-                return self._restore(words)
-            commands = newer_commands.translate(name, words)
+                return self._translate_restore(args)
+            commands = newer_commands.translate(name, args)
         except (ValueError, IndexError):  # also a form that no known release writes
-            key = b"".join(words[2:3] if name == b"BITOP" else words[1:2])
+            key = b"".join(args[2:3] if name == b"BITOP" else args[1:2])
             self._untranslated[f"{_shown((self._db, key))} (written by {_text(name)})"] = None
             return ()
-        return [step for command in commands for step in self._follow(command)]
+        return [step for command in commands for step in self._track_command(command)]
 
-    def _restore(self, words: Words) -> Sequence[Words]:
-        _name, key, expiry, payload, *options = words
+    def _translate_restore(self, args: Words) -> Sequence[Words]:
+        _name, key, expiry, payload, *options = args
         value = downgrade.value_of(*downgrade.read_dump(payload))
         self._forget([key])
         if isinstance(value, NewerType):
-            self._newer_keys[self._db, key] = value.name
+            self._unsupported_keys[self._db, key] = value.name
             return ((b"DEL", key),)
         restore = (b"RESTORE", key, expiry, downgrade.as_dump(payload, value), *options)
-        return (restore, *(self._complete(key, value) if value else ()))
+        return (restore, *(self._build_expiry_commands(key, value) if value else ()))
 
-    def _follow(self, words: Words) -> Sequence[Words]:
+    def _track_command(self, args: Words) -> Sequence[Words]:
         """Track a command's effect on the omitted keys, and return the commands to emit for it."""
-        name = words[0].upper()
+        name = args[0].upper()
         if name == b"SELECT":
-            self._db = int(words[1])
+            self._db = int(args[1])
         elif name == b"EVALSHA" and not self._has_script:
             self._has_script = True
-            return ((b"SCRIPT", b"LOAD", newer_commands.STREAM_SCRIPT), words)
-        elif name == b"FUNCTION" and words[1].upper() == b"RESTORE":
-            return ((*words[:2], downgrade.as_dump(words[2]), *words[3:]),)
+            return ((b"SCRIPT", b"LOAD", newer_commands.STREAM_SCRIPT), args)
+        elif name == b"FUNCTION" and args[1].upper() == b"RESTORE":
+            return ((*args[:2], downgrade.as_dump(args[2]), *args[3:]),)
         elif name in (b"FLUSHALL", b"FLUSHDB", b"SWAPDB"):
-            self._follow_databases(name, words)
+            self._track_database_command(name, args)
         elif name in (b"RENAME", b"RENAMENX", b"MOVE", b"COPY"):
-            return self._follow_transfer(name, words)
+            return self._track_key_transfer(name, args)
         elif name in DELETES:
-            self._forget(words[1:])
-        elif self._newer_keys and name not in _KEEP_FIRST_WORD:
+            self._forget(args[1:])
+        elif self._unsupported_keys and name not in _KEEP_FIRST_WORD:
             # It would have failed on a newer type, unless it replaces the key.
-            for key in words[1::2] if name in (b"MSET", b"MSETNX") else words[1:2]:
-                self._newer_keys.pop((self._db, key), None)
-        return (words,)
+            for key in args[1::2] if name in (b"MSET", b"MSETNX") else args[1:2]:
+                self._unsupported_keys.pop((self._db, key), None)
+        return (args,)
 
     def _forget(self, names: Iterable[bytes]) -> None:
         for name in names:
-            self._newer_keys.pop((self._db, name), None)
+            self._unsupported_keys.pop((self._db, name), None)
             self._idempotent.discard((self._db, name))
 
-    def _follow_databases(self, name: bytes, words: Words) -> None:
+    def _track_database_command(self, name: bytes, args: Words) -> None:
         if name == b"FLUSHALL":
-            self._newer_keys, self._untranslated, self._idempotent = {}, {}, set()
+            self._unsupported_keys, self._untranslated, self._idempotent = {}, {}, set()
         elif name == b"FLUSHDB":
-            keys = (*self._newer_keys, *self._idempotent)
+            keys = (*self._unsupported_keys, *self._idempotent)
             self._forget(key for db, key in keys if db == self._db)
         else:
-            first, second = map(int, words[1:3])
+            first, second = map(int, args[1:3])
             swapped = {first: second, second: first}
-            self._newer_keys = {
-                (swapped.get(db, db), key): kind for (db, key), kind in self._newer_keys.items()
+            self._unsupported_keys = {
+                (swapped.get(db, db), key): kind
+                for (db, key), kind in self._unsupported_keys.items()
             }
             self._idempotent = {(swapped.get(db, db), key) for db, key in self._idempotent}
 
-    def _follow_transfer(self, name: bytes, words: Words) -> Sequence[Words]:
-        source, target = (self._db, words[1]), (self._db, words[2])
-        options = [word.upper() for word in words[3:]]
+    def _track_key_transfer(self, name: bytes, args: Words) -> Sequence[Words]:
+        source, target = (self._db, args[1]), (self._db, args[2])
+        options = [arg.upper() for arg in args[3:]]
         if name == b"MOVE":
-            target = int(words[2]), words[1]
+            target = int(args[2]), args[1]
         elif b"DB" in options:
-            target = int(options[options.index(b"DB") + 1]), words[2]
-        kind, is_idempotent = self._newer_keys.get(source), source in self._idempotent
+            target = int(options[options.index(b"DB") + 1]), args[2]
+        kind, is_idempotent = self._unsupported_keys.get(source), source in self._idempotent
         if name != b"COPY":
-            self._forget(words[1:2])
+            self._forget(args[1:2])
         if is_idempotent:
             self._idempotent.add(target)
         if kind is None:
-            self._newer_keys.pop(target, None)
-            return (words,)
-        self._newer_keys[target] = kind
+            self._unsupported_keys.pop(target, None)
+            return (args,)
+        self._unsupported_keys[target] = kind
         return ((b"SELECT", b"%d" % target[0]), (b"DEL", target[1]), (b"SELECT", b"%d" % self._db))
 
 
 def _packed(commands: Iterable[Words]) -> bytes:
     # Not `redis.client.packed`: this module is pure, and may not import the client.
-    return b"".join(hiredis.pack_command(tuple(words)) for words in commands)  # type: ignore[arg-type]  # its stub allows one word
+    return b"".join(hiredis.pack_command(tuple(args)) for args in commands)  # type: ignore[arg-type]  # its stub allows one word
 
 
 def _shown(key: Key) -> str:
@@ -233,5 +234,5 @@ def _shown(key: Key) -> str:
     return f"{_text(name)} in database {db}" if db else _text(name)
 
 
-def _text(word: bytes) -> str:
-    return printable(word.decode(errors="backslashreplace"))
+def _text(arg: bytes) -> str:
+    return printable(arg.decode(errors="backslashreplace"))

@@ -45,9 +45,9 @@ class Pending:
         self._buffer = bytearray()
         self._complete = 0
         """Bytes up to the end of the last complete unit."""
-        self._at = 0
-        self._missing = 0
-        self._words: list[bytes] = []
+        self._parse_offset = 0
+        self._remaining_args = 0
+        self._args: list[bytes] = []
         """The current command's name and first argument, truncated."""
         self._in_transaction = self._transaction_has_data = False
 
@@ -69,52 +69,52 @@ class Pending:
         while self._skip_command():
             self._end_command()
 
-    def take(self) -> bytes:
+    def pop_complete(self) -> bytes:
         """Remove and return the complete units from the buffer."""
-        taken = bytes(memoryview(self._buffer)[: self._complete])
+        data = bytes(memoryview(self._buffer)[: self._complete])
         del self._buffer[: self._complete]
         self.start += self._complete
         self.first_db = self.db
-        self._at -= self._complete
+        self._parse_offset -= self._complete
         self._complete = 0
         self.has_data = self.is_awaited = False
-        return taken
+        return data
 
     def _skip_command(self) -> bool:
         """Skip the rest of the current command; return whether it is complete."""
-        buffer, at = self._buffer, self._at
-        if not self._missing:
-            count = resp.COUNT.match(buffer, at)
+        buffer, offset = self._buffer, self._parse_offset
+        if not self._remaining_args:
+            count = resp.COUNT.match(buffer, offset)
             if count is None:
-                self._require_prefix(resp.COUNT, at)
+                self._require_prefix(resp.COUNT, offset)
                 return False
-            self._missing, self._words, at = int(count[1]), [], count.end()
-        missing, length_at, size = self._missing, resp.LENGTH.match, len(buffer)
+            self._remaining_args, self._args, offset = int(count[1]), [], count.end()
+        missing, match_length, size = self._remaining_args, resp.LENGTH.match, len(buffer)
         while missing:
-            length = length_at(buffer, at)
+            length = match_length(buffer, offset)
             if length is None:
-                self._require_prefix(resp.LENGTH, at)
+                self._require_prefix(resp.LENGTH, offset)
                 break
-            begin = length.end()
-            end = begin + int(length[1])
+            start = length.end()
+            end = start + int(length[1])
             if end + 2 > size:
                 break
-            if len(self._words) < 2:  # noqa: PLR2004  the name, and the database of a SELECT
-                self._words.append(bytes(buffer[begin : min(end, begin + 20)]))
-            at = end + 2
+            if len(self._args) < 2:  # noqa: PLR2004  the name, and the database of a SELECT
+                self._args.append(bytes(buffer[start : min(end, start + 20)]))
+            offset = end + 2
             missing -= 1
-        self._at, self._missing = at, missing
+        self._parse_offset, self._remaining_args = offset, missing
         return not missing
 
-    def _require_prefix(self, kind: re.Pattern[bytes], at: int) -> None:
-        match = resp.BEGINNINGS[kind].match(self._buffer, at)
+    def _require_prefix(self, kind: re.Pattern[bytes], offset: int) -> None:
+        match = resp.BEGINNINGS[kind].match(self._buffer, offset)
         if match is None or match.end() != len(self._buffer):
-            raise StreamError(self.start + at)
+            raise StreamError(self.start + offset)
 
     def _end_command(self) -> None:
-        name = self._words[0].upper()
+        name = self._args[0].upper()
         if name == b"SELECT":
-            self._next_db = int(self._words[1])
+            self._next_db = int(self._args[1])
         elif name == b"MULTI":
             self._in_transaction = True
         elif name == b"EXEC":
@@ -124,7 +124,7 @@ class Pending:
         elif self._in_transaction:
             self._transaction_has_data |= name not in NOISE
         if not self._in_transaction:
-            self._complete, self.db = self._at, self._next_db
+            self._complete, self.db = self._parse_offset, self._next_db
             self.has_data |= name not in NOISE
             self.is_awaited = name == b"REPLCONF"
 

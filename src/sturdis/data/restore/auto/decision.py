@@ -110,16 +110,16 @@ def decide(situation: Situation, max_unobserved_ms: int) -> AutoRestore:
     newest_outage = situation.outages[-1]
     losses = situation.losses
     outages = {newest_outage, *losses.values()}
-    came_back = find_state(situation)
+    startup_state = find_state(situation)
     restarts_ms = {record.run_id: record.time_ms for record in situation.records}
     restarts_ms |= {outage.run_id: outage.answered_ms for outage in situation.outages}
     current_ms = min(outage.last_contact.current_ms for outage in outages)
     reason = (
         deletion_since_start(server)
-        or _find_other_explanation(came_back, server, newest_outage)
+        or _find_other_explanation(startup_state, server, newest_outage)
         or _check_timing(current_ms, [*restarts_ms.values()], situation.now_ms)
     )
-    too_long = [
+    long_outages = [
         outage for outage in outages if outage.last_contact.unobserved_ms > max_unobserved_ms
     ]
     record = AutoRestore(
@@ -131,10 +131,10 @@ def decide(situation: Situation, max_unobserved_ms: int) -> AutoRestore:
         points=tuple(dict.fromkeys((*(loss.point for loss in losses), *situation.points))),
         queues=tuple(dict.fromkeys(queue for loss in losses for queue in loss.queues)),
         jobs=sum(loss.jobs or 0 for loss in losses),
-        is_older=came_back == "older",
+        is_older=startup_state == "older",
         started_empty=server.started_empty and all(loss.came_back != "older" for loss in losses),
         unobserved_ms=max(outage.last_contact.unobserved_ms for outage in outages),
-        doubtful_until_ms=max((outage.answered_ms for outage in too_long), default=0),
+        doubtful_until_ms=max((outage.answered_ms for outage in long_outages), default=0),
         reason=reason,
     )
     for previous in situation.records:
@@ -188,19 +188,23 @@ def find_state(situation: Situation) -> CameBack:
     """Return whether the server came back empty, or with an older state of its own data."""
     server = situation.server
     outage = situation.outages[-1]
-    last = outage.last_contact
+    last_contact = outage.last_contact
     states = {loss.came_back for loss in situation.losses}
-    newest = {loss.came_back for loss, cause in situation.losses.items() if cause == outage}
-    is_heir = bool(last.replication_id) and server.inherited_id == last.replication_id
-    if "older" in newest or (is_heir and server.inherited_offset < last.offset):
+    newest_states = {loss.came_back for loss, cause in situation.losses.items() if cause == outage}
+    shares_history = (
+        bool(last_contact.replication_id) and server.inherited_id == last_contact.replication_id
+    )
+    if "older" in newest_states or (
+        shares_history and server.inherited_offset < last_contact.offset
+    ):
         return "older"
     # This outage lost nothing, so the server has all the data of an earlier process whose restore
     # did not finish.
-    if not newest and situation.losses and "" not in states and not server.started_empty:
-        is_ours = is_heir or server.contents.has_restored_jobs or "older" in states
+    if not newest_states and situation.losses and "" not in states and not server.started_empty:
+        is_ours = shares_history or server.contents.has_restored_jobs or "older" in states
         return "older" if is_ours else "empty"
     # The server has every write up to the last contact, so a client deleted the jobs.
-    if "" in states or (is_heir and not server.loaded_keys):
+    if "" in states or (shares_history and not server.loaded_keys):
         return ""
     return "older" if _has_only_idle_bull_queues(server) else "empty"
 
@@ -237,7 +241,7 @@ def deletion_since_start(server: ServerFacts) -> str:
     return ""
 
 
-def _is_stranger(came_back: CameBack, server: ServerFacts, outage: Outage) -> bool:
+def _is_stranger(startup_state: CameBack, server: ServerFacts, outage: Outage) -> bool:
     """Return whether a server was in use elsewhere before it got this address."""
     last_ms = outage.last_contact.answered_ms
     if server.has_started_after(last_ms):
@@ -245,19 +249,19 @@ def _is_stranger(came_back: CameBack, server: ServerFacts, outage: Outage) -> bo
     is_old = server.started_ms is not None and server.started_ms < last_ms - MAX_OVERLAP_MS
     if is_old and not server.inherited_id:
         return True
-    return came_back != "older" and server.contents.has_older_data
+    return startup_state != "older" and server.contents.has_older_data
 
 
-def _find_other_explanation(came_back: CameBack, server: ServerFacts, outage: Outage) -> str:
+def _find_other_explanation(startup_state: CameBack, server: ServerFacts, outage: Outage) -> str:
     """Return a possible cause of the loss other than a restart, or an empty string.
 
     The cause is worded to follow "because".
     """
-    if not came_back:
+    if not startup_state:
         return "a client may have deleted them, or this may be another server"
-    if came_back == "empty" and (reason := _doubt_empty_start(server, outage)):
+    if startup_state == "empty" and (reason := _doubt_empty_start(server, outage)):
         return reason
-    if _is_stranger(came_back, server, outage):
+    if _is_stranger(startup_state, server, outage):
         return "another server answers at this address"
     return ""
 
@@ -285,13 +289,13 @@ def later_deletion(outage: Outage, newest_job_ms: int) -> str:
 
 def lack_of_memory(server: ServerFacts, file_bytes: int) -> str:
     """Return a message if the exported jobs will not fit in memory, or an empty string."""
-    needed = MEMORY_PER_BYTE * file_bytes
+    required_bytes = MEMORY_PER_BYTE * file_bytes
     if (
         not server.maxmemory
-        or server.used_memory + needed <= server.maxmemory * FULL_PERCENT // 100
+        or server.used_memory + required_bytes <= server.maxmemory * FULL_PERCENT // 100
     ):
         return ""
     return (
-        f"they need up to {units.human_bytes(needed)}, and the server already uses "
+        f"they need up to {units.human_bytes(required_bytes)}, and the server already uses "
         f"{units.human_bytes(server.used_memory)} of {units.human_bytes(server.maxmemory)}"
     )

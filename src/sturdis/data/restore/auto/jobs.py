@@ -62,15 +62,15 @@ def select_withheld(read_lines: Callable[[], Iterable[QueuePart]], doubts: Doubt
     def read_jobs() -> Iterable[JobLine]:
         return (line for line in read_lines() if isinstance(line, JobLine))
 
-    doubtful = [
-        Conflict.of(job)
+    uncertain_jobs = [
+        Conflict.from_job(job)
         for job in read_jobs()
         if may_have_run(job, doubts, is_paused=queue_of(job) in paused)
         # A scheduler never fires again without its next job, so one run may be repeated.
         and (queue_of(job), to_bytes(job.id)) not in next_jobs
     ]
     # Half a flow cannot finish: a parent needs its children, and a child its parent.
-    return {job.key for job in doubtful} | flow_members(doubtful, read_jobs())
+    return {job.key for job in uncertain_jobs} | flow_members(uncertain_jobs, read_jobs())
 
 
 def is_history(job: JobLine) -> bool:

@@ -55,7 +55,7 @@ class Observer:
         stored = restores.load_timeline(self._store) if last_write_ms else None
         self.timeline = timeline.resume(stored, last_write_ms, clock.now_ms())
 
-    def keep_polling(self, stop: Event) -> None:
+    def run_poll_loop(self, stop: Event) -> None:
         """Poll until `stop` is set."""
         while not stop.wait(POLL_SECONDS if self.facts else POLL_SECONDS / 4):
             if clock.now_ms() - self.timeline.polled_ms > SUSPENDED_MS:
@@ -85,7 +85,7 @@ class Observer:
         if is_new:
             self._on_new_process()
 
-    def keep_saving(self, stop: Event) -> None:
+    def run_save_loop(self, stop: Event) -> None:
         """Save the timeline until stopped. Runs separately so slow storage cannot delay polls."""
         saved = Timeline()
         is_last = False

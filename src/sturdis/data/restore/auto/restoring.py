@@ -77,92 +77,97 @@ class Restoring:
         """
         record = replace(started, state="restored", jobs=0)
         with (
-            self._server.link() as link,
-            scripts.allowed(link, "cannot read the queues"),
+            self._server.link() as conn,
+            scripts.allowed(conn, "cannot read the queues"),
             temporary_folder("auto-restore") as folder,
         ):
             splits = []
             for number, (request, is_open) in enumerate(self._build_requests(losses, started)):
                 path = folder / f"{number}.jsonl"
-                found = self._source.find(request, link, path, lambda _step: self._advance(0, 0))
-                if not found.outcomes:
+                search_result = self._source.find(
+                    request, conn, path, lambda _step: self._report_progress(0, 0)
+                )
+                if not search_result.outcomes:
                     continue
-                doubts = Doubts(started.doubtful_until_ms, had_data=not started.started_empty)
-                split = files.split(path, doubts, with_unfinished=is_open)
-                if reason := _find_obstacle(_read_facts(link, started), outage, split):
+                rerun_risk = Doubts(started.doubtful_until_ms, had_data=not started.started_empty)
+                split = files.split(path, rerun_risk, with_unfinished=is_open)
+                if reason := _find_obstacle(_read_facts(conn, started), outage, split):
                     return replace(started, state="failed", reason=reason)
-                before = record.jobs + record.finished
-                record = self._write(link, split.urgent, record, before + split.jobs)
-                note_restored(link, found.outcomes)
-                for outcome in found.outcomes:  # otherwise the loss stays unresolved
-                    history.note_replaced(link, outcome.queue, outcome.added_again)
+                restored_count = record.jobs + record.finished
+                record = self._restore_file(conn, split.urgent, record, restored_count + split.jobs)
+                note_restored(conn, search_result.outcomes)
+                for outcome in search_result.outcomes:  # otherwise the loss stays unresolved
+                    history.note_replaced(conn, outcome.queue, outcome.added_again)
                 record = replace(
                     record,
                     may_have_run=record.may_have_run + split.withheld,
                     left_out=record.left_out
-                    + sum(queue.jobs["reused"] for queue in found.outcomes),
-                    queues=record.queues or tuple(outcome.queue for outcome in found.outcomes),
+                    + sum(queue.jobs["reused"] for queue in search_result.outcomes),
+                    queues=record.queues
+                    or tuple(outcome.queue for outcome in search_result.outcomes),
                 )
                 splits.append(split)
             total = sum(split.jobs for split in splits)
             for split in splits:
-                record = self._write(link, split.history, record, total)
-            _read_facts(link, started)  # a proxy may have kept the connection through a restart
+                record = self._restore_file(conn, split.history, record, total)
+            _read_facts(conn, started)  # a proxy may have kept the connection through a restart
         return decision.conclude(record)
 
     def check(self, record: AutoRestore) -> blocked.Checked:
         """Find and record the parents and schedulers that a finished restore has left stuck."""
-        with self._server.link() as link, scripts.allowed(link, "cannot read the queues"):
-            checked = blocked.check(link, record.queues)
-            blocked.record(self._backup.store, link, checked)
-        return checked
+        with self._server.link() as conn, scripts.allowed(conn, "cannot read the queues"):
+            result = blocked.check(conn, record.queues)
+            blocked.record(self._backup.store, conn, result)
+        return result
 
     def _build_requests(
-        self, losses: Sequence[Loss], started: AutoRestore
+        self, losses: Sequence[Loss], record: AutoRestore
     ) -> Iterator[tuple[Request, bool]]:
         """Yield a request for each restore point, and whether its loss is still unresolved."""
-        request = replace(self._request, started_empty=started.started_empty)
+        request = replace(self._request, started_empty=record.started_empty)
         # The newest first: restored jobs go to the front, so the oldest then run first.
         by_point = {loss.point: loss for loss in sorted(losses, key=lambda loss: -loss.time_ms)}
         for loss in by_point.values():
             yield by_loss.request_for(loss, request), True
         # A loss closes once its unfinished jobs are back, although finished ones may be missing.
         options = replace(OPTIONS, again=True)
-        for point in started.points:
+        for point in record.points:
             if point not in by_point:
-                wanted = parse_moment(point)
-                yield replace(request, wanted=wanted, only=True, options=options), False
+                restore_point = parse_moment(point)
+                yield replace(request, wanted=restore_point, only=True, options=options), False
 
-    def _write(self, link: Link, path: Path, before: AutoRestore, total: int) -> AutoRestore:
+    def _restore_file(self, conn: Link, path: Path, record: AutoRestore, total: int) -> AutoRestore:
         if not path.stat().st_size:
-            return before
-        done = before.jobs + before.finished
-        saved = restore_file.read(path)
-        result = restore.restore(link, path, saved, lambda jobs: self._advance(done + jobs, total))
+            return record
+        restored_count = record.jobs + record.finished
+        export = restore_file.read(path)
+        result = restore.restore(
+            conn, path, export, lambda jobs: self._report_progress(restored_count + jobs, total)
+        )
         finished = sum(result.by_state[state] for state in FINISHED)
         skipped = len(result.conflicts) + len(result.duplicates) + result.in_flows
         return replace(
-            before,
-            jobs=before.jobs + result.back - finished,
-            finished=before.finished + finished,
-            schedulers=before.schedulers + result.schedulers,
-            were_active=before.were_active + result.by_state["active"],
-            new_ids=before.new_ids + len(result.renamed),
-            left_out=before.left_out + skipped,
-            paused=(*before.paused, *result.paused),
+            record,
+            jobs=record.jobs + result.back - finished,
+            finished=record.finished + finished,
+            schedulers=record.schedulers + result.schedulers,
+            were_active=record.were_active + result.by_state["active"],
+            new_ids=record.new_ids + len(result.renamed),
+            left_out=record.left_out + skipped,
+            paused=(*record.paused, *result.paused),
         )
 
-    def _advance(self, restored: int, total: int) -> None:
+    def _report_progress(self, restored: int, total: int) -> None:
         self._checkpoint()
         if clock.now_ms() - self._reported_ms >= PROGRESS_MS:
             self._reported_ms = clock.now_ms()
             self._report(Progress(restored, total))
 
 
-def _read_facts(link: Link, started: AutoRestore) -> ServerFacts:
+def _read_facts(conn: Link, record: AutoRestore) -> ServerFacts:
     """Read the server's process info, and raise an error if it has restarted again."""
-    facts = live.facts(link, with_flushes=True)
-    if facts is None or facts.run_id != started.run_id:
+    facts = live.facts(conn, with_flushes=True)
+    if facts is None or facts.run_id != record.run_id:
         raise TargetError(
             "target.unreachable",
             "the server restarted again",

@@ -83,7 +83,7 @@ class AutoRestorer:
         self._report = report
         self._request = restoring.request(address, program)
         self._max_unobserved_ms = max_unobserved_ms
-        self._began_ms = clock.now_ms()
+        self._started_ms = clock.now_ms()
         self._wake = Event()
         self._stop = Event()
         self._observer = Observer(server, address, self._wake.set)
@@ -92,13 +92,13 @@ class AutoRestorer:
         """Run IDs of the server processes that were most recently replicated or exported."""
         self._reported_ms = 0
         """When the backup last reported a loss. A restore follows that report in the log."""
-        self._settled = ""
+        self._handled_run_id = ""
         """The run ID of the last server process that was fully handled."""
-        self._claimed = ""
+        self._claimed_run_id = ""
         self._failures = 0
         self.is_restoring = False
 
-    def hear(self, notice: object) -> None:
+    def on_notice(self, notice: object) -> None:
         """Handle a notification from the backup process. May be called from any thread."""
         if isinstance(notice, notices.Interrupted):
             self._observer.is_current = False
@@ -118,7 +118,7 @@ class AutoRestorer:
     def running(self) -> Iterator[None]:
         """Poll and restore in the background during the block."""
         # Separate threads, so that a long restore does not hide a restart.
-        loops = (self._observer.keep_polling, self._observer.keep_saving, self._keep_restoring)
+        loops = (self._observer.run_poll_loop, self._observer.run_save_loop, self._run_restore_loop)
         threads = [Thread(target=loop, args=(self._stop,), daemon=True) for loop in loops]
         self._observer.poll()
         for thread in threads:
@@ -131,12 +131,12 @@ class AutoRestorer:
             for thread in threads:
                 thread.join(STOP_SECONDS)
 
-    def _keep_restoring(self, stop: Event) -> None:
+    def _run_restore_loop(self, stop: Event) -> None:
         while not stop.is_set():
             self._wake.wait(POLL_SECONDS)
             self._wake.clear()
             facts = self._observer.facts
-            if not (facts and self._observer.is_attached) or facts.run_id == self._settled:
+            if not (facts and self._observer.is_attached) or facts.run_id == self._handled_run_id:
                 continue
             try:
                 self._checkpoint()
@@ -162,33 +162,33 @@ class AutoRestorer:
         if record and record.state == "started":
             # Version 0.5.0 stored no timeline.
             self._resume(backup, record, outage or Outage(answered_ms=record.time_ms))
-        elif outage and (record is None or self._may_know_better(record, outage)):
+        elif outage and (record is None or self._should_reevaluate(record, outage)):
             self._decide(backup, outage, [other for other in records if other is not record])
         else:
-            self._settled = run_id
+            self._handled_run_id = run_id
 
-    def _may_know_better(self, record: AutoRestore, outage: Outage) -> bool:
+    def _should_reevaluate(self, record: AutoRestore, outage: Outage) -> bool:
         """Return whether another process skipped an outage that this process observed directly."""
-        return record.state == "skipped" and self._began_ms < outage.last_contact.current_ms
+        return record.state == "skipped" and self._started_ms < outage.last_contact.current_ms
 
     def _has_backup_caught_up(self, outage: Outage) -> bool:
         """Return whether the backup has compared the new server process with the old one."""
         if outage.run_id not in self._synced_run_ids:
             return False
-        patience_ms = REPORT_MS + outage.last_contact.keys // KEYS_PER_MS
-        return (
-            self._reported_ms >= self._synced_ms or clock.now_ms() > self._synced_ms + patience_ms
-        )
+        timeout_ms = REPORT_MS + outage.last_contact.keys // KEYS_PER_MS
+        return self._reported_ms >= self._synced_ms or clock.now_ms() > self._synced_ms + timeout_ms
 
     def _find_losses(
         self, backup: Backup, server: ServerFacts, records: Sequence[AutoRestore]
     ) -> dict[Loss, Outage]:
         """Return unresolved losses from known outages, except those needing manual action."""
-        declined = {loss for record in records if record.needs_person for loss in record.losses}
+        declined_ids = {
+            loss for record in records if record.needs_manual_action for loss in record.losses
+        }
         losses = {}
         for loss in backup.status(None, use="routine").losses:
             outage = timeline.find_outage(self._observer.timeline, loss.noticed_ms)
-            if outage is None or loss.kind not in RESTART_KINDS or loss.short_id in declined:
+            if outage is None or loss.kind not in RESTART_KINDS or loss.short_id in declined_ids:
                 continue
             is_newest = outage.run_id == server.run_id
             # An old unresolved loss must not block the restore of newer ones.
@@ -197,23 +197,23 @@ class AutoRestorer:
                 and clock.now_ms() - outage.last_contact.current_ms > decision.MAX_AGE_MS
             ):
                 continue
-            is_proven = server.started_empty and is_newest
-            if loss.queues and (loss.is_certain or is_proven):
+            is_confirmed = server.started_empty and is_newest
+            if loss.queues and (loss.is_certain or is_confirmed):
                 losses[loss] = outage
         return losses
 
     def _decide(self, backup: Backup, outage: Outage, records: Sequence[AutoRestore]) -> None:
-        with self._observer.server.link() as link:
-            server = live.facts(link, with_flushes=True)
+        with self._observer.server.link() as conn:
+            server = live.facts(conn, with_flushes=True)
             if server is None or server.run_id != outage.run_id:
                 return  # the next poll shows another outage
             losses = self._find_losses(backup, server, records)
             since_ms = outage.last_contact.current_ms
             points = backup.find_restart_points(since_ms) if server.started_empty else []
             if not (losses or points):
-                self._settled = server.run_id
+                self._handled_run_id = server.run_id
                 return
-            server = replace(server, contents=live.sample_contents(link, outage))
+            server = replace(server, contents=live.sample_contents(conn, outage))
         situation = decision.Situation(
             server=server,
             outages=self._observer.timeline.outages,
@@ -226,11 +226,11 @@ class AutoRestorer:
             return
         record = decision.decide(situation, self._max_unobserved_ms)
         if record.state == "skipped":
-            self._settled = server.run_id
+            self._handled_run_id = server.run_id
             if losses:
                 self._finish(backup, record)
         elif restores.claim(backup.store, record):
-            self._claimed = server.run_id
+            self._claimed_run_id = server.run_id
             self._failures = 0
             self._report(record)
             self._restore(backup, [*losses], record, outage)
@@ -238,7 +238,7 @@ class AutoRestorer:
     def _resume(self, backup: Backup, record: AutoRestore, outage: Outage) -> None:
         """Continue a restore after an error, or after its process has crashed."""
         age_ms = clock.now_ms() - record.time_ms
-        is_ours = self._claimed == record.run_id or record.time_ms < self._began_ms
+        is_ours = self._claimed_run_id == record.run_id or record.time_ms < self._started_ms
         if not is_ours and age_ms < TAKE_OVER_MS:
             return
         if age_ms > decision.MAX_AGE_MS:
@@ -281,10 +281,10 @@ class AutoRestorer:
                 self._report(Warned(problem, fix))
 
     def _report_open_losses(self, record: AutoRestore, losses: Sequence[Loss]) -> None:
-        advice = Advice.of(self._address, self._observer.server)
-        into = (target_for(advice.target, record.queues), *advice.options)
+        advice = Advice.from_server(self._address, self._observer.server)
+        target_args = (target_for(advice.target, record.queues), *advice.options)
         commands = dict.fromkeys(
-            f"\n  {loss_command(advice.store, loss.point, loss.named_queues, into)}"
+            f"\n  {loss_command(advice.store, loss.point, loss.named_queues, target_args)}"
             for loss in losses
         )
         jobs = units.counted(record.may_have_run, "job")
@@ -292,7 +292,7 @@ class AutoRestorer:
         self._report(Warned(f"the server still lacks {jobs} that may have run", fix))
 
     def _finish(self, backup: Backup, record: AutoRestore) -> None:
-        self._settled = record.run_id
+        self._handled_run_id = record.run_id
         record = replace(record, time_ms=clock.now_ms())
         with suppress(SturdisError):  # the backup process reports storage errors
             restores.update(backup.store, record)

@@ -91,25 +91,27 @@ def sample_contents(link: Link, outage: Outage) -> Contents:
         with Masters(link) as masters:
             snapshots, _coverage = discovery.find(masters)
             queues = [snapshot.queue for snapshot in snapshots]
-            marks = masters.ask({queue: [("EXISTS", queue.key(MARKS))] for queue in queues})
+            marks = masters.execute_per_queue(
+                {queue: [("EXISTS", queue.key(MARKS))] for queue in queues}
+            )
         owners = Owners(queues)
-        has_other_keys = not all(snapshot.is_of_bull for snapshot in snapshots)
-        for db in [None] if link.is_of_db else keyspace.databases(link):
+        has_other_keys = not all(snapshot.is_bull for snapshot in snapshots)
+        for db in [None] if link.has_explicit_db else keyspace.databases(link):
             with keyspace.selected(link, db):
                 (page,) = client.ask(link, [("SCAN", 0, "COUNT", SAMPLED_KEYS)])
-                located = {
+                locations = {
                     key: owners.locate(key) for key in replies.strings(replies.array(page)[1])
                 }
-                others = [key for key, place in located.items() if place is None]
+                other_keys = [key for key, location in locations.items() if location is None]
                 # A new instance of the application may have registered its schedulers early.
-                jobs = [
+                job_keys = [
                     key
-                    for key, place in located.items()
-                    if place and not place[1].startswith(SCHEDULED)
+                    for key, location in locations.items()
+                    if location and not location[1].startswith(SCHEDULED)
                 ]
-                has_other_keys |= bool(others)
-                has_older_data |= _has_older_job(link, jobs, since_ms)
-                has_older_data |= _has_older_key(link, others, since_ms)
+                has_other_keys |= bool(other_keys)
+                has_older_data |= _has_older_job(link, job_keys, since_ms)
+                has_older_data |= _has_older_key(link, other_keys, since_ms)
     except RefusedError:
         return Contents()
     has_restored_jobs = any(exists == 1 for (exists,) in marks.values())

@@ -23,7 +23,7 @@ class Restart(Event):
     """A pseudo-event for a restart that lost data, at a chain's end. It acts like a flush."""
 
     @classmethod
-    def after(cls, store: Store, chain: Chain) -> "Restart":
+    def from_chain_end(cls, store: Store, chain: Chain) -> "Restart":
         """Return the restart at the end of a chain that has a snapshot."""
         chain_end = segments.end_of(store, chain)
         assert chain_end is not None  # noqa: S101
@@ -41,9 +41,9 @@ class Restart(Event):
 
 def is_one_accident(first: Event, other: Event) -> bool:
     """Return whether two events come from one operation that affected several queues."""
-    is_elsewhere = (first.db, first.base) != (other.db, other.base)
+    is_other_queue = (first.db, first.base) != (other.db, other.base)
     is_near = abs(other.time_ms - first.time_ms) <= BATCH_GAP_MS
-    return first.kind == other.kind and is_elsewhere and is_near
+    return first.kind == other.kind and is_other_queue and is_near
 
 
 class Chooser:
@@ -57,7 +57,7 @@ class Chooser:
     """
 
     def __init__(self, address: str, scope: Scope, server: str | None, tell: Tell) -> None:
-        self._store, self._scope, self._tell = open_store(address), scope, tell
+        self._store, self._scope, self._on_progress = open_store(address), scope, tell
         self._restorable, _rest = encryption.searchable(self._store, segments.chains(self._store))
         self._flush_check = run.flush_check(address, server, tell, scope.queues)
         self._damaged: list[Gap] = []
@@ -68,20 +68,22 @@ class Chooser:
         Raises:
             SturdisError: As for `points.resolve`.
         """
-        restarts = [] if isinstance(wanted, BeforeAccident) else [*self._empty_restarts()]
+        restarts = [] if isinstance(wanted, BeforeAccident) else [*self._iter_lossy_restarts()]
         is_flush = isinstance(wanted, BeforeFlush)
         if is_flush or (isinstance(wanted, Latest) and not self._scope.queues):
             matches = sorted(
                 (*restarts, *self._search(BeforeFlush())), key=lambda event: event.time_ms
             )
             if matches:
-                index, skipped = flushes.choose(matches, self._deleted_jobs, self._empty_flushes)
-                if is_flush or self._deleted_jobs(matches[index]):
+                index, skipped = flushes.choose(
+                    matches, self._has_deleted_jobs, self._iter_empty_flushes
+                )
+                if is_flush or self._has_deleted_jobs(matches[index]):
                     return matches[index], [
                         flush.event for flush in skipped if flush.deleted_jobs is None
                     ]
-        sought = BeforeAccident() if isinstance(wanted, Latest) else wanted
-        matches = [] if is_flush else self._distinct([*restarts, *self._search(sought)])
+        criterion = BeforeAccident() if isinstance(wanted, Latest) else wanted
+        matches = [] if is_flush else self._deduplicate([*restarts, *self._search(criterion)])
         if len(matches) > 1:
             choices = [
                 points.Resolved(AtOffset(event.offset, event.history), event) for event in matches
@@ -89,35 +91,35 @@ class Chooser:
             raise points.AmbiguousError(choices, " --only")
         if not matches and isinstance(wanted, Latest) and self._restorable[1:]:
             matches = [
-                Restart.after(self._store, self._restorable[-2])
+                Restart.from_chain_end(self._store, self._restorable[-2])
             ]  # key counts miss a small loss
         if not matches:
             gaps = (*points.gaps_between(self._store, self._restorable), *self._damaged)
             newest_first = sorted(gaps, key=lambda gap: -gap.since_ms)
-            raise points.none_fits(sought, self._scope.queues, newest_first)
+            raise points.none_fits(criterion, self._scope.queues, newest_first)
         return matches[0], []
 
     def _search(self, wanted: BeforeFlush | BeforeAccident) -> list[Event]:
         queues = self._scope.queues
         matches, self._damaged = points.search(
-            self._store, self._restorable, wanted, queues, self._tell
+            self._store, self._restorable, wanted, queues, self._on_progress
         )
         return [event for _chain, event in matches if self._scope.covers(event.db, event.base)]
 
     @staticmethod
-    def _distinct(events: Sequence[Event]) -> list[Event]:
+    def _deduplicate(events: Sequence[Event]) -> list[Event]:
         distinct: list[Event] = []
         for event in sorted(events, key=lambda event: event.time_ms):
             if not (distinct and is_one_accident(distinct[-1], event)):
                 distinct.append(event)
         return distinct
 
-    def _empty_restarts(self) -> Iterator[Event]:
-        for before in shrinkage.restarts_with_less(self._store, self._restorable):
-            yield Restart.after(self._store, before)
+    def _iter_lossy_restarts(self) -> Iterator[Event]:
+        for chain in shrinkage.restarts_with_less(self._store, self._restorable):
+            yield Restart.from_chain_end(self._store, chain)
 
-    def _deleted_jobs(self, event: Event) -> bool:
+    def _has_deleted_jobs(self, event: Event) -> bool:
         return isinstance(event, Restart) or self._flush_check(event)
 
-    def _empty_flushes(self) -> Iterator[flushes.Identity]:
-        return points.empty_flushes(self._store, self._restorable, self._tell)
+    def _iter_empty_flushes(self) -> Iterator[flushes.Identity]:
+        return points.empty_flushes(self._store, self._restorable, self._on_progress)

@@ -79,7 +79,7 @@ class Chooser:
         self._store = store
         self._link = link
         self._names = names
-        self._scratch = scratch
+        self._temp_store = scratch
         self._sentinels = sentinels
         self.listing = storage.openable(store, require_listing(store))
         self._unsearched_ms = 0
@@ -95,44 +95,46 @@ class Chooser:
                 self._store, "a backup in export mode cannot be restored to a position", why
             )
         if isinstance(wanted, plan.AtTime):
-            return _choice(self._after(wanted.time_ms, only=only), wanted.time_ms)
+            return _choice(self._select_after(wanted.time_ms, only=only), wanted.time_ms)
         kind = wanted.kind if isinstance(wanted, plan.BeforeAccident) else "flush"
-        return _choice(self._single("" if isinstance(wanted, plan.Latest) else kind))
+        return _choice(self._select_single("" if isinstance(wanted, plan.Latest) else kind))
 
     def choose_eviction(self, period: range) -> Choice:
         """Choose the evictions that were noticed in a period, and have not been acknowledged."""
         evictions = [
-            accident
-            for accident in self._candidates(None, is_searching=False)
-            if accident.kind == "eviction"
-            and accident.noticed_ms in period
-            and not accident.is_accepted
+            deletion
+            for deletion in self._list_candidates(None, is_searching=False)
+            if deletion.kind == "eviction"
+            and deletion.noticed_ms in period
+            and not deletion.is_accepted
         ]
         return _choice(Selection(evictions))
 
-    def part_of(self, loss: Loss) -> Part:
+    def get_loss_part(self, loss: Loss) -> Part:
         """Return the export file for an unresolved loss, limited to the queues still missing."""
-        for accident in self._candidates(loss.export_ms, is_searching=False):
-            if accident.time_ms == loss.export_ms and (part := accident.part):
+        for deletion in self._list_candidates(loss.export_ms, is_searching=False):
+            if deletion.time_ms == loss.export_ms and (part := deletion.part):
                 missing = [state for state in part.queues if state.name in loss.queues]
                 return replace(part, queues=missing)
         return Part(storage.record_of(self._store, loss), ())  # the loss is in another database
 
-    def last_before(self, time_ms: int) -> int | None:
+    def find_last_export_before(self, time_ms: int) -> int | None:
         """Return the start time of the last export complete at `time_ms`; None if none was."""
-        for begun in reversed([begun for begun in self.listing.times if begun <= time_ms]):
+        for started_ms in reversed(
+            [started_ms for started_ms in self.listing.times if started_ms <= time_ms]
+        ):
             # An export that was still running may be missing the deleted jobs, so use it only if it
             # was explicitly requested.
-            for record in storage.newest_first(self._store, [begun]):
-                if begun == time_ms or begun + record.took_ms <= time_ms:
-                    return begun
+            for record in storage.newest_first(self._store, [started_ms]):
+                if started_ms == time_ms or started_ms + record.took_ms <= time_ms:
+                    return started_ms
         return None
 
-    def _after(self, time_ms: int, *, only: bool) -> Selection:
-        base_ms = self.last_before(time_ms)
+    def _select_after(self, time_ms: int, *, only: bool) -> Selection:
+        base_ms = self.find_last_export_before(time_ms)
         is_export = time_ms in self.listing.times
         later = selection.all_after(
-            self._candidates(base_ms or 0), time_ms, is_export=is_export,
+            self._list_candidates(base_ms or 0), time_ms, is_export=is_export,
             names_queues=bool(self._names),
         )  # fmt: skip
         if base_ms is None and not later.chosen:
@@ -140,42 +142,42 @@ class Chooser:
             why = f"the oldest export started at {shown_time(self.listing.times[0])}"
             raise _not_in_store(self._store, what, why)
         if only:
-            return selection.only_first(later, self._candidates(None, is_searching=False))
+            return selection.only_first(later, self._list_candidates(None, is_searching=False))
         return later
 
-    def _single(self, kind: str) -> Selection:
+    def _select_single(self, kind: str) -> Selection:
         # Older versions recorded only deleted queues, and searching for other deletions is slow.
         is_searching = kind in (*DRAINING, "del")
-        candidates = self._candidates(None, is_searching=is_searching)
-        has_open = any(accident.is_open for accident in selection.fitting(candidates, kind))
+        candidates = self._list_candidates(None, is_searching=is_searching)
+        has_open = any(deletion.is_open for deletion in selection.fitting(candidates, kind))
         if not (is_searching or has_open):
-            candidates = self._candidates(None)
+            candidates = self._list_candidates(None)
         if selected := selection.single(candidates, kind, names_queues=bool(self._names)):
             return selected
         what = f"no {kind or 'bulk deletion'} was found, so nothing was restored"
-        raise _not_in_store(self._store, what, self._searched())
+        raise _not_in_store(self._store, what, self._describe_search())
 
-    def _searched(self) -> str:
+    def _describe_search(self) -> str:
         since = shown_time(self._unsearched_ms or self.listing.times[0])
         caveat = ". Earlier exports were not searched" if self._unsearched_ms else ""
         return f"the exports and events since {since} show no matching deletion{caveat}"
 
     @cached_property
-    def _newest(self) -> Record:
+    def _newest_export(self) -> Record:
         newest = next(storage.newest_first(self._store, self.listing.times), None)
         return newest or storage.read_record(self._store, self.listing.times[-1])
 
     @property
     def is_journaled(self) -> bool:
         """Whether the newest export is followed by a change log."""
-        return self._newest.is_journaled
+        return self._newest_export.is_journaled
 
     @cached_property
     def _pairing(self) -> Pairing:
         newest_and_journal = islice(stored_queues(self._store), 2)
         stored = [*filter(self._is_chosen, chain.from_iterable(newest_and_journal))]
         with Masters(self._link) as masters:
-            pairing = live.pair_with(masters, self._sentinels, self._newest, stored).pairing
+            pairing = live.pair_with(masters, self._sentinels, self._newest_export, stored).pairing
         if pairing.is_ambiguous:
             raise UsageError(
                 "usage",
@@ -192,82 +194,94 @@ class Chooser:
     def _is_chosen(self, queue: Queue) -> bool:
         return not self._names or any(queue.base == name.base for name in self._names)
 
-    def _matching(self, record: Record) -> list[QueueState]:
+    def _filter_queues(self, record: Record) -> list[QueueState]:
         """Return the record's queues that match the requested names and databases."""
-        chosen = (state for state in record.queues if self._is_chosen(state.name))
-        return [state for state in chosen if self._pairing.restores(state.db)]
+        states_in_scope = (state for state in record.queues if self._is_chosen(state.name))
+        return [state for state in states_in_scope if self._pairing.should_restore(state.db)]
 
     @cached_property
-    def _recent(self) -> Findings:
+    def _recent_findings(self) -> Findings:
         """The deletions detected since the newest export."""
         with Masters(self._link) as masters:
             server = live.Paired(masters, self._pairing)
-            return accidents.until_now(self._store, self._newest, server, into=self._scratch)
+            return accidents.until_now(
+                self._store, self._newest_export, server, into=self._temp_store
+            )
 
-    def _candidates(self, since_ms: int | None, *, is_searching: bool = True) -> list[Candidate]:
+    def _list_candidates(
+        self, since_ms: int | None, *, is_searching: bool = True
+    ) -> list[Candidate]:
         """Return deletions since `since_ms`, or recent ones if it is None, oldest first."""
-        newest = self._newest
-        settled = self._recent.settle(newest.losses, newest.losses)
-        losses = {loss.export_ms: loss for loss in settled if self.listing.holds(loss)}
-        stored = [time_ms for time_ms in self.listing.accidents if time_ms < newest.time_ms]
+        newest = self._newest_export
+        current_losses = self._recent_findings.reconcile_losses(newest.losses, newest.losses)
+        losses = {
+            loss.export_ms: loss for loss in current_losses if self.listing.has_loss_record(loss)
+        }
+        stored = [time_ms for time_ms in self.listing.deletion_times if time_ms < newest.time_ms]
         if since_ms is None:
             stored = sorted({*stored[-SEARCHED_EXPORTS:], *losses.keys() & {*stored}})
         candidates = []
         for time_ms in (time_ms for time_ms in stored if time_ms >= (since_ms or 0)):
             record = storage.read_record(self._store, time_ms, of_accident=True)
-            candidates.append(self._of_accident(record, losses.get(time_ms), None))
-        earlier = (loss for loss in losses.values() if not loss.noticed_ms)
+            candidates.append(self._candidate_from_record(record, losses.get(time_ms), None))
+        legacy_losses = (loss for loss in losses.values() if not loss.noticed_ms)
         candidates += (
-            self._of_earlier_release(loss) for loss in earlier if loss.export_ms >= (since_ms or 0)
+            self._candidate_from_legacy_loss(loss)
+            for loss in legacy_losses
+            if loss.export_ms >= (since_ms or 0)
         )
         if is_searching:
-            candidates += self._between_earlier_exports(since_ms, {*losses, *stored})
-        hit = [
-            accident
-            for accident in (*candidates, *self._of_findings(self._recent))
-            if accident.part and accident.part.queues
+            candidates += self._compare_legacy_exports(since_ms, {*losses, *stored})
+        affected = [
+            deletion
+            for deletion in (*candidates, *self._candidates_from_findings(self._recent_findings))
+            if deletion.part and deletion.part.queues
         ]
-        return sorted(hit, key=lambda candidate: candidate.time_ms)
+        return sorted(affected, key=lambda candidate: candidate.time_ms)
 
-    def _of_findings(self, findings: Findings) -> list[Candidate]:
+    def _candidates_from_findings(self, findings: Findings) -> list[Candidate]:
         losses = {loss.export_ms: loss for loss in findings.losses}
         return [
-            self._of_accident(record, losses.get(record.time_ms), self._scratch)
+            self._candidate_from_record(record, losses.get(record.time_ms), self._temp_store)
             for record in findings.accidents
         ]
 
-    def _of_accident(self, record: Record, loss: Loss | None, store: Store | None) -> Candidate:
+    def _candidate_from_record(
+        self, record: Record, loss: Loss | None, store: Store | None
+    ) -> Candidate:
         assert record.accident is not None  # noqa: S101
-        part = Part(record, self._matching(record), store=store)
-        accident = record.accident
-        return self._candidate(part, loss, accident.kind, accident.base_ms, accident.noticed_ms)
+        part = Part(record, self._filter_queues(record), store=store)
+        deletion = record.accident
+        return self._build_candidate(
+            part, loss, deletion.kind, deletion.base_ms, deletion.noticed_ms
+        )
 
-    def _of_earlier_release(self, loss: Loss) -> Candidate:
+    def _candidate_from_legacy_loss(self, loss: Loss) -> Candidate:
         """Build a candidate from a legacy loss record, which refers to the preceding export."""
         record = storage.read_record(self._store, loss.export_ms)
-        hit = set(loss.queues)
-        places = {(state.db, state.master) for state in record.queues if state.name in hit}
+        affected = set(loss.queues)
+        locations = {(state.db, state.master) for state in record.queues if state.name in affected}
         for state in record.queues if loss.is_major else ():
             # Older versions could not detect a flush of an empty queue or a refilled Bull queue.
-            if (state.db, state.master) in places and not (
+            if (state.db, state.master) in locations and not (
                 state.jobs and state.progress.last_event
             ):
-                hit.add(state.name)
+                affected.add(state.name)
         later = [time_ms for time_ms in self.listing.times if time_ms > loss.export_ms][:1]
-        following = next(storage.newest_first(self._store, later), None)
-        states = [state for state in self._matching(record) if state.name in hit]
-        part = Part(record, states, following)
-        return self._candidate(
+        next_export = next(storage.newest_first(self._store, later), None)
+        states = [state for state in self._filter_queues(record) if state.name in affected]
+        part = Part(record, states, next_export)
+        return self._build_candidate(
             part, loss, selection.DELETION, loss.export_ms, max(later, default=0)
         )
 
-    def _candidate(
+    def _build_candidate(
         self, part: Part, loss: Loss | None, kind: str, base_ms: int, noticed_ms: int
     ) -> Candidate:
         time_ms = part.record.time_ms
         names = {state.name for state in part.queues}
-        accepted = {name for name in names if self.listing.has(time_ms, acceptance(name))}
-        is_accepted = self.listing.has(time_ms, ACCEPTED) or accepted == names
+        accepted = {name for name in names if self.listing.has_object(time_ms, acceptance(name))}
+        is_accepted = self.listing.has_object(time_ms, ACCEPTED) or accepted == names
         if not is_accepted:
             part = replace(
                 part, queues=[state for state in part.queues if state.name not in accepted]
@@ -285,15 +299,17 @@ class Chooser:
             part=replace(part, undone=frozenset(loss.back if loss and not part.store else ())),
         )  # fmt: skip
 
-    def _between_earlier_exports(self, since_ms: int | None, known: set[int]) -> list[Candidate]:
+    def _compare_legacy_exports(
+        self, since_ms: int | None, known_times: set[int]
+    ) -> list[Candidate]:
         """Detect deletions by comparing legacy exports, which did not record them."""
-        until_ms = self._newest.compared_since_ms or self._newest.time_ms
+        until_ms = self._newest_export.compared_since_ms or self._newest_export.time_ms
         times = [
             time_ms for time_ms in self.listing.times if (since_ms or 0) <= time_ms <= until_ms
         ]
         candidates = list[Candidate]()
         size = 0
-        compared = 0
+        compared_count = 0
         with Masters(self._link) as masters:
             server = live.Paired(masters, self._pairing)
             db = self._pairing.from_db
@@ -303,27 +319,29 @@ class Chooser:
                 later = LaterState(
                     after.time_ms, end_ms, states, after.counters, before.time_ms, db
                 )
-                chosen = self._matching(before)
-                if before.time_ms in known or all(
-                    accidents.is_unchanged(state, later) for state in chosen
+                states_in_scope = self._filter_queues(before)
+                if before.time_ms in known_times or all(
+                    accidents.is_unchanged(state, later) for state in states_in_scope
                 ):
                     continue
-                if since_ms is None and (compared >= SEARCHED_EXPORTS or size > SEARCHED_BYTES):
+                if since_ms is None and (
+                    compared_count >= SEARCHED_EXPORTS or size > SEARCHED_BYTES
+                ):
                     self._unsearched_ms = after.time_ms
                     break
                 size += before.size
-                compared += 1
+                compared_count += 1
                 lines = (line for line, _content in storage.lines(self._store, after))
                 try:
                     findings = accidents.until_export(
-                        self._store, before, later, lines, server, into=self._scratch
+                        self._store, before, later, lines, server, into=self._temp_store
                     )
                 except ArchiveError as error:
                     if error.code != "archive.damaged":
                         raise
                     self._unsearched_ms = self._unsearched_ms or after.time_ms
                 else:
-                    candidates += self._of_findings(findings)
+                    candidates += self._candidates_from_findings(findings)
         return candidates
 
 
@@ -333,11 +351,11 @@ def _choice(selected: Selection, since_ms: int | None = None) -> Choice:
         for candidate in sorted(selected.chosen, key=lambda candidate: -candidate.time_ms)
         if candidate.part
     ]
-    not_undone = [
-        OtherAccident(accident.noticed_ms, accident.what, shown_time(accident.time_ms))
-        for accident in selected.left
+    other_deletions = [
+        OtherAccident(deletion.noticed_ms, deletion.what, shown_time(deletion.time_ms))
+        for deletion in selected.left
     ]
-    return Choice(parts, not_undone, since_ms)
+    return Choice(parts, other_deletions, since_ms)
 
 
 def require_listing(store: Store) -> Listing:
@@ -355,7 +373,7 @@ def stored_queues(store: Store) -> Iterator[set[Queue]]:
     listing = storage.openable(store, require_listing(store))
     for number, record in enumerate(storage.newest_first(store, listing.times)):
         names = {state.name for state in record.queues}
-        for loss in filter(listing.holds, record.losses):
+        for loss in filter(listing.has_loss_record, record.losses):
             names.update(loss.queues)
         yield names
         if number == 0:
@@ -365,5 +383,5 @@ def stored_queues(store: Store) -> Iterator[set[Queue]]:
 
 def _not_in_store(store: Store, what: str, why: str) -> ArchiveError:
     listing = PLAIN.sturdis("archive", "list", str(store))
-    do = f"pass a time with --to. To list the exports, run:\n  {listing}"
-    return ArchiveError("archive.moment", what, why=why, do=do)
+    advice = f"pass a time with --to. To list the exports, run:\n  {listing}"
+    return ArchiveError("archive.moment", what, why=why, do=advice)

@@ -39,28 +39,28 @@ def interpret(job: JobLine, last: LastEvent, seen: Evidence) -> tuple[rules.Know
     """Explain a missing job from its last event. Also return the job in its last state."""
     had_ended = job.state in FINISHED or job.state == ORPHANED
     has_ended = had_ended or last.kind == "failed"
-    explained: rules.Fate | None = None
+    explanation: rules.Fate | None = None
     if last.kind == "removed":
-        explained = "removed"
+        explanation = "removed"
     elif last.kind == "completed" and job.state != "completed":
-        explained = "ran"
+        explanation = "ran"
     elif has_ended and seen.is_complete and not seen.was_cleaned:
         # Nothing else has deleted finished jobs, so retention removed it, unless it was retried.
         was_retried = last.kind in ("waiting", "delayed")
         if not was_retried:
-            explained = "expired" if had_ended else "ran"
+            explanation = "expired" if had_ended else "ran"
     elif has_ended and not had_ended:
         # It failed after the export, so it must not come back as waiting.
         job = rules.as_failed(job, last.detail, last.time_ms)
 
     is_not_due = job.state == "delayed" and float(job.place) / DELAY_UNIT > seen.now_ms
-    known = rules.Knowledge(
-        explained,
+    job_facts = rules.Knowledge(
+        explanation,
         is_added_again=last.is_reused and rules.names_its_work(job.id),
         was_running=not has_ended and (last.kind or job.state) == "active",
         may_have_run=not (has_ended or seen.is_complete or is_not_due),
     )
-    return known, job
+    return job_facts, job
 
 
 class Events:
@@ -73,23 +73,23 @@ class Events:
     """
 
     def __init__(self, link: Link, queue: Queue, exported: QueueState) -> None:
-        now = live.progress(link, queue)
-        self.was_deleted = retention.was_deleted(exported.progress, now)
+        progress = live.progress(link, queue)
+        self.was_deleted = retention.was_deleted(exported.progress, progress)
         self._was_cleaned = False
-        folded = []
+        job_changes = []
         # A recreated queue reuses IDs, so only `added` events distinguish new jobs from old ones.
-        if now.last_event and (now.is_untrimmed or not self.was_deleted):
-            later = streams.read(link, queue, exported.before.last_event, now.last_event)
-            folded = changes.fold(map(self._note_clean, later))
-        self._last, self._reused = changes.of_older_jobs(folded, exported.progress.last_event)
+        if progress.last_event and (progress.is_untrimmed or not self.was_deleted):
+            new_events = streams.read(link, queue, exported.before.last_event, progress.last_event)
+            job_changes = changes.fold(map(self._track_clean_event, new_events))
+        self._last, self._reused = changes.of_older_jobs(job_changes, exported.progress.last_event)
         ends = (exported.before.last_event, exported.progress.last_event)
         # Checked last, since the stream is trimmed while it is read.
         is_complete = streams.holds(link, queue, *ends)
-        self.covers_restores = is_complete or now.is_untrimmed
+        self.covers_restores = is_complete or progress.is_untrimmed
         """Whether the stream has every event since jobs of the export were first restored."""
         self.evidence = Evidence(is_complete, self._was_cleaned, clock.now_ms())
 
-    def last(self, job: str) -> LastEvent:
+    def get_last_event(self, job: str) -> LastEvent:
         """Return the last event of an exported job."""
         if change := self._last.get(job):
             return LastEvent(
@@ -97,6 +97,6 @@ class Events:
             )
         return LastEvent(is_reused=job in self._reused)
 
-    def _note_clean(self, event: Event) -> Event:
+    def _track_clean_event(self, event: Event) -> Event:
         self._was_cleaned |= event.kind == "cleaned" and event.fields.get(b"count") != b"0"
         return event

@@ -69,15 +69,15 @@ class Part(Struct, frozen=True):
     undone: frozenset[Queue] = frozenset()
     """The queues into which these jobs were restored before."""
 
-    def restores(self, policy: rules.Policy) -> set[Queue]:
+    def get_queues_to_restore(self, policy: rules.Policy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""
-        accident = self.record.accident
-        if accident and not policy.removed:
+        deletion = self.record.accident
+        if deletion and not policy.removed:
             # The application removed these jobs one by one.
-            if accident.kind == "remove":
+            if deletion.kind == "remove":
                 return set()
             # Nothing shows that these jobs were deleted, and the user has not chosen them.
-            if not accident.kind and not self.is_named:
+            if not deletion.kind and not self.is_named:
                 return set()
         return {state.name for state in self.queues}
 
@@ -95,24 +95,24 @@ class SeenJobs:
         """Record a job or scheduler, and return whether it is new."""
         self._is_empty = False
         query = "INSERT OR IGNORE INTO seen VALUES (?)"
-        return bool(self._database.execute(query, (self._key(line),)).rowcount)
+        return bool(self._database.execute(query, (self._make_key(line),)).rowcount)
 
     def has(self, line: JobLine | SchedulerLine) -> bool:
         """Return whether a job or scheduler is recorded."""
         if self._is_empty:
             return False
         query = "SELECT 1 FROM seen WHERE job = ?"
-        return self._database.execute(query, (self._key(line),)).fetchone() is not None
+        return self._database.execute(query, (self._make_key(line),)).fetchone() is not None
 
     @staticmethod
-    def _key(line: JobLine | SchedulerLine) -> bytes:
-        added = line.fields["timestamp"] if isinstance(line, JobLine) else ""
-        return to_bytes(f"{line.db}:{line.prefix}:{line.queue}:{line.id}@{added}")
+    def _make_key(line: JobLine | SchedulerLine) -> bytes:
+        timestamp = line.fields["timestamp"] if isinstance(line, JobLine) else ""
+        return to_bytes(f"{line.db}:{line.prefix}:{line.queue}:{line.id}@{timestamp}")
 
 
 def destination(link: Link, queue: Queue) -> Queue:
     """Return the queue to restore to, in its original database unless the URL sets one."""
-    return queue if link.address.named_db is None else Queue(queue.prefix, queue.name)
+    return queue if link.address.explicit_db is None else Queue(queue.prefix, queue.name)
 
 
 def find(
@@ -131,10 +131,10 @@ def find(
     outcomes: dict[Queue, Outcome] = {}
     with temporary_folder("undo") as folder, Masters(link) as masters, spill(SeenJobs.SCHEMA) as db:
         newer = SeenJobs(db)
-        written = list[Path]()
+        output_paths = list[Path]()
         for number, part in enumerate(parts):
             output = folder / f"{number}.jsonl"
-            is_needed = bool(part.restores(options.policy))
+            is_needed = bool(part.get_queues_to_restore(options.policy))
             if part.following:
                 _remember(newer, _fetch(store, part.following, folder))
             try:
@@ -149,11 +149,13 @@ def find(
                 )
                 comparison.write(source, output)
             if is_needed:
-                written.append(output)
+                output_paths.append(output)
             if part is not parts[-1] and is_needed:
                 _remember(newer, source, {state.name for state in part.queues})
         # Each file keeps its id, which the server's restore marks refer to. Older jobs go first.
-        storage.write_file(path, (chunk for file in reversed(written) for chunk in _chunks(file)))
+        storage.write_file(
+            path, (chunk for file in reversed(output_paths) for chunk in _chunks(file))
+        )
     for name, outcome in outcomes.items():
         logger.debug("%s: jobs by fate: %s", name, dict(outcome.jobs))
     return [*outcomes.values()]
@@ -171,8 +173,8 @@ def save(source: Path, path: Path) -> None:
     except OSError as error:
         what = f"cannot write {path}"
         why = error.strerror or str(error)
-        do = "pass another file with --export FILE"
-        raise OutputError("output.file", what, why=why, do=do) from error
+        advice = "pass another file with --export FILE"
+        raise OutputError("output.file", what, why=why, do=advice) from error
 
 
 def _fetch(store: Store, record: Record, folder: Path) -> Path:
@@ -216,7 +218,7 @@ class _Comparison:
         self._newer = newer
         self._outcomes = outcomes
         self._exported_queues = {state.name: state for state in part.queues}
-        self._restored = part.restores(options.policy)
+        self._restored = part.get_queues_to_restore(options.policy)
         for name in self._exported_queues:
             outcomes.setdefault(name, Outcome(destination(masters.entry, name)))
         self._events: dict[Queue, Events] = {}
@@ -225,11 +227,11 @@ class _Comparison:
         """Whether the next job of a scheduler is needed to make it fire again."""
         self._live_schedulers: set[tuple[Queue, bytes]] = set()
         """Job ID prefixes of the exported schedulers that still exist on the server."""
-        self._left_out: dict[Queue, tuple[str | None, str]] = {}
+        self._last_omitted: dict[Queue, tuple[str | None, str]] = {}
         """For each queue, the last job omitted from its list and that job's predecessor.
 
         The next job in the list inherits that predecessor."""
-        self._by_priority: set[Queue] = set()
+        self._prioritized_queues: set[Queue] = set()
         """Queues whose waiting jobs have priorities, as in BullMQ 3."""
         self._held_back: list[JobLine] = []
         self._file = ""
@@ -240,7 +242,9 @@ class _Comparison:
         self._read_events()
         self._compare_schedulers()
         with ExportFile(path, Source(), self._file, OTHER_TMPDIR) as file:
-            file.write(filter(None, (self._line_to_restore(*pair) for pair in self._lines(source))))
+            file.write(
+                filter(None, (self._line_to_restore(*pair) for pair in self._iter_lines(source)))
+            )
             file.write(self._held_back)
             file.finish()
 
@@ -249,10 +253,10 @@ class _Comparison:
         targets = {}
         for name in self._exported_queues:
             queue = self._outcomes[name].queue
-            targets[name] = Destination(self._masters.link_of(queue), queue, 0, again=False)
+            targets[name] = Destination(self._masters.get_connection(queue), queue, 0, again=False)
         rows = (row for row in survey.verdicts(source, targets) if row[1] != "back")
         self._database.executemany("INSERT INTO verdicts VALUES (?, ?)", rows)
-        for _offset, line in self._lines(source):
+        for _offset, line in self._iter_lines(source):
             self._file = line.file
             if isinstance(line, SchedulerLine):
                 self._schedulers[queue_of(line), line.id] = line
@@ -261,39 +265,43 @@ class _Comparison:
                 and line.state in LISTED
                 and restore_file.priority_of(line)
             ):
-                self._by_priority.add(queue_of(line))
+                self._prioritized_queues.add(queue_of(line))
 
     def _read_events(self) -> None:
         for name, exported in self._exported_queues.items():
             outcome = self._outcomes[name]
-            with keyspace.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
+            with keyspace.selected(
+                link := self._masters.get_connection(outcome.queue), outcome.queue.db
+            ):
                 queue_events = Events(link, outcome.queue, exported)
             self._events[name] = queue_events
             if name not in self._restored:
                 continue
             outcome.was_deleted = queue_events.was_deleted
             outcome.has_all_events = queue_events.evidence.is_complete
-            if accident := self._part.record.accident:
-                outcome.was_deleted = accident.kind in ("flush", "restart", "obliterate")
-                outcome.has_all_events = accident.kind in ("drain", "clean", "remove") and bool(
+            if deletion := self._part.record.accident:
+                outcome.was_deleted = deletion.kind in ("flush", "restart", "obliterate")
+                outcome.has_all_events = deletion.kind in ("drain", "clean", "remove") and bool(
                     exported.progress.last_event
                 )
                 names = [state.name for state in self._part.record.queues]
-                ran = dict(zip(names, accident.ran, strict=False))
-                outcome.jobs |= Counter(ran=ran.get(name, 0))
+                run_counts = dict(zip(names, deletion.ran, strict=False))
+                outcome.jobs |= Counter(ran=run_counts.get(name, 0))
 
     def _compare_schedulers(self) -> None:
         """Select the schedulers to restore, and the next jobs that they need."""
         for (name, scheduler), line in [*self._schedulers.items()]:
             outcome = self._outcomes[name]
             member = to_bytes(scheduler)
-            due = int(float(line.next))
-            with keyspace.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
+            due_ms = int(float(line.next))
+            with keyspace.selected(
+                link := self._masters.get_connection(outcome.queue), outcome.queue.db
+            ):
                 (score,) = stuck.due_times(link, outcome.queue, [line])
             if score is not None:
                 # The scheduler exists. It needs the saved job only if it has not moved on.
-                is_needed = score == due
-            elif self._newer.has(line) or name not in self._restored or self._is_undone(name):
+                is_needed = score == due_ms
+            elif self._newer.has(line) or name not in self._restored or self._was_restored(name):
                 # This scheduler is not restored from this part.
                 is_needed = False
             elif outcome.has_all_events and not self._options.policy.removed:
@@ -304,7 +312,7 @@ class _Comparison:
                 is_needed = True
             if score is not None or not is_needed:
                 del self._schedulers[name, scheduler]
-            for job in layout.next_job_ids(member, due):
+            for job in layout.next_job_ids(member, due_ms):
                 self._next_jobs[name, to_text(job)] = is_needed
                 if score is not None:
                     self._live_schedulers.add((name, scheduler_of(job)))
@@ -312,31 +320,31 @@ class _Comparison:
     def _line_to_restore(self, offset: int, line: QueuePart) -> QueuePart | None:
         name = queue_of(line)
         if isinstance(line, JobLine):
-            return self._job(name, offset, line)
+            return self._process_job(name, offset, line)
         if name not in self._restored:
             return None
         if isinstance(line, SchedulerLine):
             return self._schedulers.get((name, line.id))
         if isinstance(line, QueueLine):  # it follows the queue's jobs
             outcome = self._outcomes[name]
-            has_priorities = name in self._by_priority
+            has_priorities = name in self._prioritized_queues
             outcome.major = line.major
             pauses.plan(self._masters, outcome, self._options, has_priorities=has_priorities)
-            accident = self._part.record.accident
-            if accident and accident.kind in OF_ALL_QUEUES and line.is_paused:
+            deletion = self._part.record.accident
+            if deletion and deletion.kind in OF_ALL_QUEUES and line.is_paused:
                 # Only after a rollback does the queue have events from before the loss.
-                lost_ms = accident.noticed_ms if accident.kind == "rollback" else 0
-                link = self._masters.link_of(outcome.queue)
+                lost_ms = deletion.noticed_ms if deletion.kind == "rollback" else 0
+                link = self._masters.get_connection(outcome.queue)
                 line = pauses.enforce_lost_pause(link, outcome.queue, line, lost_ms)
                 outcome.files.add(line.file)
             return replace(line, major=outcome.pause_as or line.major)
-        return None if self._is_undone(name) else line
+        return None if self._was_restored(name) else line
 
-    def _is_undone(self, name: Queue) -> bool:
+    def _was_restored(self, name: Queue) -> bool:
         """Return whether a queue was already restored, so missing items were removed later."""
         return name in self._part.undone and not self._options.again
 
-    def _job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
+    def _process_job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
         """Decide and record a job's outcome, and return its export line if it is restored."""
         query = "SELECT verdict FROM verdicts WHERE at = ?"
         (verdict,) = self._database.execute(query, (offset,)).fetchone() or ("back",)
@@ -346,22 +354,22 @@ class _Comparison:
         if is_in_newer and not self._part.following:
             return None
 
-        job_facts, job = self._knowledge(name, saved, verdict)
+        job_facts, job = self._collect_job_facts(name, saved, verdict)
         if is_in_newer and not job_facts.explained:
             # The next export still had it, so a later deletion took it.
             job_facts = rules.Knowledge("later")
-        elif self._is_undone(name) and verdict == "back":
+        elif self._was_restored(name) and verdict == "back":
             # A later deletion has erased the marks of the earlier restore.
             job_facts = rules.Knowledge("restored_before")
 
         fate = rules.fate_of(job_facts, self._options.policy)
         outcome = self._outcomes[name]
-        outcome.count(job.id, fate)
+        outcome.record_job(job.id, fate)
         if fate == "reused":
             outcome.added_again.append((job.id, job.fields["timestamp"], job.file))
-        if fate == "interrupted" and (held := rules.held_back(job)):
+        if fate == "interrupted" and (held_job := rules.held_back(job)):
             outcome.held_back += 1
-            self._held_back.append(held)
+            self._held_back.append(held_job)
         if fate in rules.RESTORED:
             job = rules.returning(job, fate, self._events[name].evidence.now_ms)
             outcome.files.add(job.file)
@@ -375,20 +383,20 @@ class _Comparison:
 
     def _keep_order(self, name: Queue, job: JobLine, ahead: str, fate: rules.Fate) -> JobLine:
         """Preserve list order by linking a job to its nearest remaining predecessor."""
-        left_out, ahead_of_left_out = self._left_out.get(name, (None, ""))
+        left_out, ahead_of_left_out = self._last_omitted.get(name, (None, ""))
         if ahead == left_out:
             ahead = ahead_of_left_out
         if job.state in LISTED and fate in (*rules.RESTORED, "present"):
             return replace(job, place=ahead)
-        self._left_out[name] = (job.id, ahead)
+        self._last_omitted[name] = (job.id, ahead)
         return job
 
-    def _knowledge(
+    def _collect_job_facts(
         self, name: Queue, job: JobLine, verdict: str
     ) -> tuple[rules.Knowledge, JobLine]:
         """Return the facts about a job from the live server, and its last known state."""
         queue_events = self._events[name]
-        last = queue_events.last(job.id)
+        last_event = queue_events.get_last_event(job.id)
         if verdict == "present":
             return rules.Knowledge("present"), job
 
@@ -401,60 +409,60 @@ class _Comparison:
             return rules.Knowledge("back"), job
         # Its scheduler has moved on, or is not restored.
         if is_needed_by_scheduler is False:
-            return rules.Knowledge("removed" if last.kind == "removed" else "ran"), job
+            return rules.Knowledge("removed" if last_event.kind == "removed" else "ran"), job
 
         if self._part.record.accident:
-            job_facts, as_seen = self._judge_lost(job, last, verdict)
+            job_facts, latest_job = self._evaluate_deleted_job(job, last_event, verdict)
         else:
-            job = rules.with_results(job, dict(self._results(name, job)))
+            job = rules.with_results(job, dict(self._iter_child_results(name, job)))
             evidence = queue_events.evidence
             # Retention leaves no hash behind, so it cannot explain this job.
             if verdict == "unplaced":
                 evidence = replace(evidence, was_cleaned=True)
-            job_facts, as_seen = events.interpret(job, last, evidence)
+            job_facts, latest_job = events.interpret(job, last_event, evidence)
 
         # Restore the job in its saved state, regardless of later events.
         if is_needed_by_scheduler:
             job_facts = replace(job_facts, drives_scheduler=True, is_added_again=False)
-            as_seen = replace(job, doubt="")
+            latest_job = replace(job, doubt="")
         if verdict == "duplicate":
             job_facts = replace(job_facts, is_added_again=True)
         if verdict == "before":
-            job_facts = self._after_restore(queue_events, job, job_facts)
-        return job_facts, as_seen
+            job_facts = self._evaluate_restored_job(queue_events, job, job_facts)
+        return job_facts, latest_job
 
-    def _judge_lost(
-        self, job: JobLine, last: events.LastEvent, verdict: str
+    def _evaluate_deleted_job(
+        self, job: JobLine, last_event: events.LastEvent, verdict: str
     ) -> tuple[rules.Knowledge, JobLine]:
         """Return the facts and last known state for a job saved from a bulk deletion."""
         doubt, job = job.doubt, replace(job, doubt="")
         if verdict != "before":  # never restored, so events with this ID belong to another job
-            last = events.LastEvent(is_reused=last.is_reused)
+            last_event = events.LastEvent(is_reused=last_event.is_reused)
         is_certain = doubt not in ("may_have_run", "vanished")
         noticed_ms = self._part.record.accident.noticed_ms if self._part.record.accident else 0
         evidence = events.Evidence(is_complete=is_certain, was_cleaned=True, now_ms=noticed_ms)
-        job_facts, job = events.interpret(job, last, evidence)
+        job_facts, job = events.interpret(job, last_event, evidence)
         if doubt == "reused":
             job_facts = replace(job_facts, is_added_again=True)
         elif doubt == "removed" or (doubt == "vanished" and not self._part.is_named):
             job_facts = replace(job_facts, explained=job_facts.explained or doubt)
         return job_facts, job
 
-    def _after_restore(
+    def _evaluate_restored_job(
         self, queue_events: Events, job: JobLine, job_facts: rules.Knowledge
     ) -> rules.Knowledge:
         """Return the facts for a job that was restored earlier and is missing again."""
-        if queue_events.last(Conflict.of(job).new_id).kind in FINISHED:
+        if queue_events.get_last_event(Conflict.from_job(job).new_id).kind in FINISHED:
             return rules.Knowledge("ran")
         # If the ID was reused, its events belong to another job, and this job may exist as
         # `new_id`.
-        if queue_events.covers_restores and not queue_events.last(job.id).is_reused:
+        if queue_events.covers_restores and not queue_events.get_last_event(job.id).is_reused:
             return job_facts
         if self._options.again:
             return replace(job_facts, may_have_run=True)
         return rules.Knowledge(job_facts.explained or "restored_before")
 
-    def _results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
+    def _iter_child_results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
         """Yield the awaited children that have completed since, with their return values."""
         if not parent.dependencies:
             return
@@ -464,11 +472,11 @@ class _Comparison:
             base = queue.key("")
             for child in parent.dependencies:
                 if child.startswith(base):
-                    last = queue_events.last(child.removeprefix(base))
-                    if last.kind == "completed":
-                        yield child, last.detail
+                    last_event = queue_events.get_last_event(child.removeprefix(base))
+                    if last_event.kind == "completed":
+                        yield child, last_event.detail
 
-    def _lines(self, source: Path) -> Iterator[tuple[int, QueuePart]]:
+    def _iter_lines(self, source: Path) -> Iterator[tuple[int, QueuePart]]:
         return (
             pair
             for pair in restore_file.lines(source)

@@ -46,11 +46,13 @@ class ExportsSource:
 
     def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
         """See `Source.look_up`."""
-        exported = choice.require_listing(self.store).times
-        unopened = encryption.unopened(self.store, exported)
+        export_times = choice.require_listing(self.store).times
+        unopened = encryption.unopened(self.store, export_times)
         with encryption.searching(unopened):
-            stored = choice.stored_queues(self.store)
-            return names.look_up(typed, stored, unopened.until_ms if unopened else exported[0])
+            queue_batches = choice.stored_queues(self.store)
+            return names.look_up(
+                typed, queue_batches, unopened.until_ms if unopened else export_times[0]
+            )
 
     def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
         """See `Source.find`."""
@@ -61,26 +63,30 @@ class ExportsSource:
             encryption.unopened(store, storage.listing(store).times), request.wanted
         )
         with temporary_folder("accidents") as folder:
-            scratch = FolderStore(str(folder))
-            chooser = choice.Chooser(store, link, request.queues, scratch, request.sentinels)
+            temp_store = FolderStore(str(folder))
+            chooser = choice.Chooser(store, link, request.queues, temp_store, request.sentinels)
             with encryption.searching(unopened):
                 if request.eviction:
-                    chosen = chooser.choose_eviction(request.eviction)
+                    selection = chooser.choose_eviction(request.eviction)
                 else:
-                    chosen = chooser.choose(request.wanted, only=request.only)
-            outcomes = exports.find(store, chosen.parts, link, path, request.options)
-        records = [part.record for part in chosen.parts if part.restores(request.options.policy)]
+                    selection = chooser.choose(request.wanted, only=request.only)
+            outcomes = exports.find(store, selection.parts, link, path, request.options)
+        records = [
+            part.record
+            for part in selection.parts
+            if part.get_queues_to_restore(request.options.policy)
+        ]
         return Found(
             outcomes=outcomes,
-            others=chosen.others,
-            since_ms=chosen.since_ms,
+            others=selection.others,
+            since_ms=selection.since_ms,
             start_ms=chooser.listing.times[0],
             end_ms=chooser.listing.times[-1],
             exports=[
                 record.accident.base_ms if record.accident else record.time_ms for record in records
             ],
             accidents=[record.accident for record in records if record.accident],
-            exported_queues={state.name for part in chosen.parts for state in part.queues},
+            exported_queues={state.name for part in selection.parts for state in part.queues},
             is_journaled=chooser.is_journaled,
             unopened=unopened,
         )
@@ -92,27 +98,27 @@ class ExportsSource:
 
     def causes(self, found: Found) -> Iterator[str]:
         """See `Source.causes`."""
-        for accident in found.accidents[:SHOWN]:
-            kind = accident.kind or "an unknown cause"
-            yield f"Deleted by {kind}, noticed at {times.shown(accident.noticed_ms)}."
+        for deletion in found.accidents[:SHOWN]:
+            kind = deletion.kind or "an unknown cause"
+            yield f"Deleted by {kind}, noticed at {times.shown(deletion.noticed_ms)}."
         if len(found.accidents) > SHOWN:
             yield f"Not shown: {len(found.accidents) - SHOWN:,} more. Use --json to list all."
 
     def heading(self, found: Found) -> Iterator[str]:
         """See `Source.heading`."""
-        if unsaved := sum(accident.unsaved for accident in found.accidents):
+        if unsaved_count := sum(deletion.unsaved for deletion in found.accidents):
             yield (
-                f"Cannot restore {units.counted(unsaved, 'job')} whose data was not yet backed up."
+                f"Cannot restore {units.counted(unsaved_count, 'job')} whose data was not yet backed up."
             )
-        bulls = [
+        bull_queues = [
             str(outcome.queue)
             for outcome in found.outcomes
             if outcome.major == BULL and outcome.jobs["lost"]
         ]
-        if bulls and found.exports:
+        if bull_queues and found.exports:
             since = times.shown(max(found.exports))
             yield (
-                f"It is unknown which jobs of {units.listed(bulls, SHOWN)} were removed since "
+                f"It is unknown which jobs of {units.listed(bull_queues, SHOWN)} were removed since "
                 f"{since}."
             )
             yield "Bull does not report removals, so jobs cancelled since then are restored too."
@@ -140,11 +146,11 @@ class ExportsSource:
             "since_export": since_export,
             "accidents": [
                 {
-                    "accident": accident.kind or None,
-                    "time_ms": accident.noticed_ms,
-                    "unsaved": accident.unsaved,
+                    "accident": deletion.kind or None,
+                    "time_ms": deletion.noticed_ms,
+                    "unsaved": deletion.unsaved,
                 }
-                for accident in found.accidents
+                for deletion in found.accidents
             ],
             "unseen": [],
         }

@@ -71,10 +71,10 @@ class StreamSource:
         chains = segments.chains(self.store)
         points.refuse_time_of_day(self.store, chains, moment)
         if isinstance(request.wanted, AtTime | AtOffset):
-            meant = points.resolve(self.store, chains, request.wanted)
-            if meant.doubt:
-                warn(meant.doubt)
-                request = replace(request, wanted=meant.point)
+            resolved = points.resolve(self.store, chains, request.wanted)
+            if resolved.doubt:
+                warn(resolved.doubt)
+                request = replace(request, wanted=resolved.point)
         return request
 
     def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
@@ -83,14 +83,14 @@ class StreamSource:
         if not restorable:
             raise no_snapshot()
         start_ms = min(chain.snapshots[0].time_ms for chain in restorable)
-        stored = stream.stored_queues(self.address, [*map(named, typed)], program, tell)
+        queue_batches = stream.stored_queues(self.address, [*map(named, typed)], program, tell)
         with encryption.searching(unopened):
-            return names.look_up(typed, stored, unopened.until_ms if unopened else start_ms)
+            return names.look_up(typed, queue_batches, unopened.until_ms if unopened else start_ms)
 
     def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
         """See `Source.find`."""
         # The stream does not list its databases, so they are never remapped.
-        db = pair(Server(), set(), Server(db=link.address.named_db if link else None)).from_db
+        db = pair(Server(), set(), Server(db=link.address.explicit_db if link else None)).from_db
         queues = [
             queue if db is None else Queue(queue.prefix, queue.name, db) for queue in request.queues
         ]
@@ -98,7 +98,7 @@ class StreamSource:
         chains = segments.chains(store)
         restorable, unopened = encryption.searchable(store, chains)
 
-        def undo(since: AtTime | AtOffset, *, only: bool) -> Found:
+        def search_since(since: AtTime | AtOffset, *, only: bool) -> Found:
             path.unlink(missing_ok=True)
             policy, server = request.options.policy, request.server
             undo_request = stream.UndoRequest(
@@ -114,33 +114,35 @@ class StreamSource:
             )
             return stream.find(undo_request, path, tell, unarchived_server, link)
 
-        result, earlier, wanted = None, list[Event](), request.wanted
+        result, earlier_events, requested = None, list[Event](), request.wanted
         if request.eviction:
-            result = undo(AtTime(request.eviction.start), only=False)
-        elif not isinstance(wanted, Latest | BeforeFlush | BeforeAccident):
-            since = points.resolve(store, chains, wanted).point
+            result = search_since(AtTime(request.eviction.start), only=False)
+        elif not isinstance(requested, Latest | BeforeFlush | BeforeAccident):
+            since = points.resolve(store, chains, requested).point
             assert isinstance(since, AtTime | AtOffset)  # noqa: S101  nothing else can be typed
             if unopened and isinstance(since, AtTime):
-                opened = AtTime(max(since.time_ms, restorable[0].snapshots[0].time_ms))
-                result = replace(undo(opened, only=request.only), since_ms=since.time_ms)
+                readable_since = AtTime(max(since.time_ms, restorable[0].snapshots[0].time_ms))
+                result = replace(
+                    search_since(readable_since, only=request.only), since_ms=since.time_ms
+                )
             else:
-                result = undo(since, only=request.only)
+                result = search_since(since, only=request.only)
         else:
-            if unarchived_server and restorable and not isinstance(wanted, BeforeAccident):
+            if unarchived_server and restorable and not isinstance(requested, BeforeAccident):
                 # The backup process may have gone down with the server and missed the loss.
-                end = accidents.Restart.after(store, restorable[-1])
-                result = undo(AtOffset(end.offset, end.history), only=True)
+                end = accidents.Restart.from_chain_end(store, restorable[-1])
+                result = search_since(AtOffset(end.offset, end.history), only=True)
             if not (result and result.events):
                 chooser = accidents.Chooser(request.store, Scope(queues, db), request.server, tell)
                 with encryption.searching(unopened):
-                    accident, earlier = chooser.choose(wanted)
-                result = undo(AtOffset(accident.offset, accident.history), only=True)
+                    deletion, earlier_events = chooser.choose(requested)
+                result = search_since(AtOffset(deletion.offset, deletion.history), only=True)
         if link and request.options.pause:
             with Masters(link) as masters:
                 for outcome in result.outcomes:
                     pauses.plan(masters, outcome, request.options)
-        not_undone = [*map(OtherAccident.of, earlier), *result.others]
-        return replace(result, others=not_undone, unopened=left_out(unopened, wanted))
+        other_deletions = [*map(OtherAccident.from_event, earlier_events), *result.others]
+        return replace(result, others=other_deletions, unopened=left_out(unopened, requested))
 
     def require_coverage(
         self, request: Request, found: Found, what: str, *, has_server: bool
@@ -155,16 +157,18 @@ class StreamSource:
             why = f"nothing was backed up between {times.shown(last_ms)} and {until}"
         else:
             return
-        last = PLAIN.sturdis("restore", request.store, "--to", shown_time(last_ms), "--into", "DIR")
-        do = (
+        restore_command = PLAIN.sturdis(
+            "restore", request.store, "--to", shown_time(last_ms), "--into", "DIR"
+        )
+        advice = (
             "restore the jobs as they were before that time. Some of them may have run since:\n"
-            f"  {last}"
+            f"  {restore_command}"
         )
         raise ArchiveError(
             "archive.behind",
             what,
             why=why,
-            do=do
+            do=advice
             if has_server or found.gaps
             else "add --into redis://HOST:PORT to compare the backup with the server",
         )
@@ -173,11 +177,11 @@ class StreamSource:
         """See `Source.causes`."""
         if found.since_ms is not None:
             yield f"Searched the backup from {times.shown(found.since_ms)}."
-        accidents = [event for event in found.events if event.kind != "remove"]
-        for event in accidents[:SHOWN]:
+        deletions = [event for event in found.events if event.kind != "remove"]
+        for event in deletions[:SHOWN]:
             yield f"Deleted at {times.shown(event.time_ms)}: {event}"
-        if len(accidents) > SHOWN:
-            yield f"Not shown: {len(accidents) - SHOWN:,} more. Use --json to list all."
+        if len(deletions) > SHOWN:
+            yield f"Not shown: {len(deletions) - SHOWN:,} more. Use --json to list all."
 
     def heading(self, found: Found) -> Iterator[str]:
         """See `Source.heading`."""

@@ -102,19 +102,19 @@ class History:
         self._rank_before_export = 0
 
     @property
-    def has_lost(self) -> bool:
+    def has_losses(self) -> bool:
         """Whether any lost job or scheduler has not been restored yet."""
         return bool(self.lost_schedulers) or any(loss.fate == "lost" for loss in self.losses)
 
-    def jobs_of_stopped_schedulers(self) -> list[Loss]:
+    def get_orphaned_next_jobs(self) -> list[Loss]:
         """Return the upcoming jobs of deleted schedulers, as of the time of deletion."""
         stopped = (self.lost_templates | self.lost_schedulers).values()
         next_jobs = filter(None, (scheduler.next_job for scheduler in stopped))
         return [loss for loss in next_jobs if loss.job.id not in self._losses_by_id]
 
-    def begin(self, lines: Iterable[tuple[int, QueuePart]]) -> None:
+    def load_export(self, lines: Iterable[tuple[int, QueuePart]]) -> None:
         """Reset the state from an export's (reference, line) pairs, keeping recorded losses."""
-        known = self.jobs
+        previous_jobs = self.jobs
         self.jobs = {}
         self._schedulers = {}
         self._settings = {}
@@ -125,7 +125,7 @@ class History:
         for reference, line in lines:
             match line:
                 case JobLine():
-                    self._load_job(reference, line, known.get(to_bytes(line.id)))
+                    self._load_job(reference, line, previous_jobs.get(to_bytes(line.id)))
                 case SchedulerLine():
                     self._schedule(to_bytes(line.id), to_bytes(line.next))
                     self._schedulers[to_bytes(line.id)].fields = dict(line.fields)
@@ -167,41 +167,43 @@ class History:
         old_settings = self._settings
         old_keys = self._keys
         old_deduplication = self._deduplication
-        self.begin(lines())
+        self.load_export(lines())
 
-        gone = [job for job in old_jobs.values() if not _is_same(job, self.jobs.get(job.id))]
-        gone = [job for job in gone if job.id not in done]
+        missing_jobs = [
+            job for job in old_jobs.values() if not _is_same(job, self.jobs.get(job.id))
+        ]
+        missing_jobs = [job for job in missing_jobs if job.id not in done]
         # A generated ID can only be reused if the counter went backward.
-        if any(job.id.isdigit() and job.id in self.jobs for job in gone):
+        if any(job.id.isdigit() and job.id in self.jobs for job in missing_jobs):
             went_back = True
         fate: Fate = "lost" if went_back or self._undo_removals else "vanished"
 
-        for job in self._without_rescheduled(gone, old_schedulers):
+        for job in self._exclude_rescheduled(missing_jobs, old_schedulers):
             loss = Loss(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
             loss.may_have_run = job.id in may_have_run
-            self._lose(job, loss)
+            self._record_loss(job, loss)
 
-        gone_schedulers = [name for name in old_schedulers if name not in self._schedulers]
-        for name in gone_schedulers:
+        missing_schedulers = [name for name in old_schedulers if name not in self._schedulers]
+        for name in missing_schedulers:
             if fate != "lost":
                 self.removed_schedulers.add(name)
             elif old_schedulers[name].next:
                 self.lost_schedulers[name] = old_schedulers[name]
 
         # Without a rollback, these changes were made by the application.
-        gone_settings: set[str] = set()
+        missing_settings: set[str] = set()
         if went_back:
-            gone_settings = old_settings.keys() - self._settings.keys()
-            self.lost_settings |= {name: old_settings[name] for name in gone_settings}
+            missing_settings = old_settings.keys() - self._settings.keys()
+            self.lost_settings |= {name: old_settings[name] for name in missing_settings}
             self.lost_keys += old_keys
             self.lost_deduplication |= old_deduplication
 
         # Load the export again, to match the new losses with jobs that are already back.
-        if gone:
-            self.begin(lines())
-        return fate == "lost" and bool(gone or gone_schedulers or gone_settings)
+        if missing_jobs:
+            self.load_export(lines())
+        return fate == "lost" and bool(missing_jobs or missing_schedulers or missing_settings)
 
-    def keep_unwritable(self, ids: Collection[bytes], *, is_loss: bool) -> bool:
+    def track_unexportable(self, ids: Collection[bytes], *, is_loss: bool) -> bool:
         """Record the current ids of Bull jobs that cannot be exported, such as `meta`.
 
         With `is_loss`, recorded ids that are now gone count as lost. Return whether there were any.
@@ -211,59 +213,61 @@ class History:
         self.lost_unwritable |= lost
         return bool(lost)
 
-    def _without_rescheduled(self, gone: list[Job], before: dict[bytes, Scheduler]) -> list[Job]:
+    def _exclude_rescheduled(
+        self, missing_jobs: list[Job], previous: dict[bytes, Scheduler]
+    ) -> list[Job]:
         """Exclude upcoming jobs whose scheduler still exists and has replaced them."""
         rescheduled: set[bytes] = set()
-        for name in before.keys() & self._schedulers.keys():
-            rescheduled.update(layout.next_job_ids(name, int(float(before[name].next or 0))))
-        return [job for job in gone if job.id not in rescheduled]
+        for name in previous.keys() & self._schedulers.keys():
+            rescheduled.update(layout.next_job_ids(name, int(float(previous[name].next or 0))))
+        return [job for job in missing_jobs if job.id not in rescheduled]
 
-    def _load_job(self, reference: int, line: JobLine, known: Job | None) -> None:
-        job = self._create(to_bytes(line.id), to_bytes(line.fields["timestamp"]))
+    def _load_job(self, reference: int, line: JobLine, previous_job: Job | None) -> None:
+        job = self._create_job(to_bytes(line.id), to_bytes(line.fields["timestamp"]))
         job.source = reference
         job.deduplication_id = to_bytes(line.fields.get("deid", ""))
         if job.timestamp.isdigit():  # an export also has jobs that are older than the loss
             self._replace_duplicates(job, before_ms=int(job.timestamp))
         self.has_paused_list |= line.state == "paused"
         if line.state in LISTED:
-            self._place(job, "active" if line.state == "active" else "waiting")
+            self._set_state(job, "active" if line.state == "active" else "waiting")
             job.rank = self._rank_before_export + line.rank
         elif line.state != ORPHANED:
-            self._place(job, line.state, to_bytes(line.place))
-        if known and _is_same(job, known) and job.state == known.state:
-            job.rank = known.rank  # keeps its place among the lost jobs
+            self._set_state(job, line.state, to_bytes(line.place))
+        if previous_job and _is_same(job, previous_job) and job.state == previous_job.state:
+            job.rank = previous_job.rank  # keeps its place among the lost jobs
 
     def write(self, writes: Sequence[Write]) -> None:
-        """Apply one command or transaction of normal processing, from `Detector.by_queue`."""
-        for _db, name, words in writes:
+        """Apply one command or transaction of normal processing, from `Detector.group_by_queue`."""
+        for _db, name, args in writes:
             if name in DELETES:
-                for suffix in words[1:]:
-                    self._forget(suffix)
+                for suffix in args[1:]:
+                    self._delete_key(suffix)
             else:
-                self._write(name, words)
-        for _db, name, words in writes:  # a job's deduplication key is set before its hash
-            if name in (b"SET", b"PEXPIREAT") and words[1].startswith(b"de:"):
-                self._write_deduplication(name, words)
-            elif name in _HASH_WRITES and words[1].startswith(b"dn:"):
-                self._hold_back(words)
+                self._write(name, args)
+        for _db, name, args in writes:  # a job's deduplication key is set before its hash
+            if name in (b"SET", b"PEXPIREAT") and args[1].startswith(b"de:"):
+                self._write_deduplication(name, args)
+            elif name in _HASH_WRITES and args[1].startswith(b"dn:"):
+                self._record_held_job(args)
 
-    def _hold_back(self, words: Words) -> None:
+    def _record_held_job(self, args: Words) -> None:
         """Record the job that `keepLastIfActive` stores behind an active one."""
-        owner, _expires = self._deduplication.get(b"de:" + words[1][3:], (b"", b""))
+        owner, _expires = self._deduplication.get(b"de:" + args[1][3:], (b"", b""))
         if job := self.jobs.get(owner):
-            job.writes += ((b"HSET", b"dn", *words[2:]),)
+            job.writes += ((b"HSET", b"dn", *args[2:]),)
 
-    def _write_deduplication(self, name: bytes, words: Words) -> None:
-        key = words[1]
-        options = words[3:]
+    def _write_deduplication(self, name: bytes, args: Words) -> None:
+        key = args[1]
+        options = args[3:]
         owner, expires = self._deduplication.get(key, (b"", b"-1"))
         if name == b"PEXPIREAT":
-            expires = words[2]
+            expires = args[2]
         elif b"PXAT" in options:
-            owner = words[2]
+            owner = args[2]
             expires = options[options.index(b"PXAT") + 1]
         elif b"PX" not in options:  # before Redis 7, PX is replicated without a start time
-            owner = words[2]
+            owner = args[2]
             if b"KEEPTTL" not in options:
                 expires = b"-1"
         self._deduplication[key] = (owner, expires)
@@ -271,7 +275,7 @@ class History:
         if job := self.jobs.get(owner):
             job.writes += ((b"SET", b"de", key[3:], expires),)
 
-    def delete(
+    def apply_deletion(
         self, kind: Kind, writes: Sequence[Write], time_ms: int, *, is_undone: bool = True
     ) -> None:
         """Apply a command or transaction that deletes jobs or keys, or flushes the database."""
@@ -281,20 +285,22 @@ class History:
         elif kind == "remove" and not self._undo_removals:
             fate = "removed"
 
-        deleted = [suffix for _db, name, words in writes if name in DELETES for suffix in words[1:]]
+        deleted_keys = [
+            suffix for _db, name, args in writes if name in DELETES for suffix in args[1:]
+        ]
         if kind in ("flushall", "flushdb"):
-            deleted = [*self.jobs, *self._unwritable, b"repeat", b"meta", b"id"]
-        keys = set(deleted)
-        self.keep_unwritable(self._unwritable - keys, is_loss=fate == "lost")
-        self._lose_jobs(kind, deleted, keys, fate, time_ms)
+            deleted_keys = [*self.jobs, *self._unwritable, b"repeat", b"meta", b"id"]
+        keys = set(deleted_keys)
+        self.track_unexportable(self._unwritable - keys, is_loss=fate == "lost")
+        self._record_lost_jobs(kind, deleted_keys, keys, fate, time_ms)
 
         if kind == "del" and fate == "lost":
-            self._keep_schedulers(keys, time_ms)
+            self._save_stopped_schedulers(keys, time_ms)
         schedulers = [*self._schedulers] if b"repeat" in keys else _removed_schedulers(writes)
         for name in schedulers:
-            self._lose_scheduler(name, fate)
+            self._record_lost_scheduler(name, fate)
         if b"meta" in keys or b"meta-paused" in keys:
-            self._lose_settings(is_own_pause=kind == "obliterate", is_undone=is_undone)
+            self._record_lost_settings(is_own_pause=kind == "obliterate", is_undone=is_undone)
         if b"id" in keys:
             self._counter = 0
             self.counter_lost_ms = time_ms if kind == "del" and fate == "lost" else 0
@@ -305,40 +311,42 @@ class History:
         if fate != "lost":
             self.write([write for write in writes if write[1] not in DELETES])
 
-    def _lose_jobs(
-        self, kind: Kind, deleted: Sequence[bytes], keys: set[bytes], fate: Fate, time_ms: int
+    def _record_lost_jobs(
+        self, kind: Kind, deleted_keys: Sequence[bytes], keys: set[bytes], fate: Fate, time_ms: int
     ) -> None:
-        """Record the jobs whose hash or whose state was deleted. `keys` is `deleted` as a set."""
-        gone = [self.jobs.pop(suffix) for suffix in deleted if suffix in self.jobs]
+        """Record the jobs whose hash or whose state was deleted. `keys` is `deleted_keys` as a set."""
+        missing_jobs = [self.jobs.pop(suffix) for suffix in deleted_keys if suffix in self.jobs]
         # A DEL or a flush does not show whether a job had a lock, so assume that it had.
         hides_locks = kind in ("del", "flushall", "flushdb")
-        for job in gone:
+        for job in missing_jobs:
             was_locked = hides_locks or job.id + b":lock" in keys
-            self._lose(job, Loss(job, fate, time_ms, was_locked, has_hash=False))
+            self._record_loss(job, Loss(job, fate, time_ms, was_locked, has_hash=False))
 
         # These jobs keep their hashes, but no worker will ever find them.
         orphans = []
         if states := {_STATES[suffix] for suffix in keys & _STATES.keys()}:
             orphans = [job for job in self.jobs.values() if job.state in states]
         elif kind == "drain":
-            orphans = self._trimmed_with(gone)
+            orphans = self._find_trimmed_jobs(missing_jobs)
         if kind == "del" and fate == "lost":
-            orphans += (job for job in self._parents_without_parts(deleted) if job not in orphans)
+            orphans += (
+                job for job in self._find_broken_parents(deleted_keys) if job not in orphans
+            )
         for job in orphans:
             loss = Loss(job, fate, time_ms, was_locked=True, has_hash=True)
-            self._lose(job, loss)
+            self._record_loss(job, loss)
             self.jobs[job.id] = Job(
                 job.id, job.timestamp, undoes=loss, deduplication_id=job.deduplication_id
             )
 
-    def _parents_without_parts(self, deleted: Sequence[bytes]) -> list[Job]:
+    def _find_broken_parents(self, deleted_keys: Sequence[bytes]) -> list[Job]:
         """Return the waiting parents whose set of children, or whose results, were deleted."""
-        parts = (suffix.rpartition(b":") for suffix in deleted)
+        parts = (suffix.rpartition(b":") for suffix in deleted_keys)
         owners = {owner for owner, _colon, part in parts if part in _PARTS_OF_PARENT}
         jobs = filter(None, map(self.jobs.get, sorted(owners)))
         return [job for job in jobs if job.state == "waiting-children"]
 
-    def _keep_schedulers(self, keys: set[bytes], time_ms: int) -> None:
+    def _save_stopped_schedulers(self, keys: set[bytes], time_ms: int) -> None:
         """Save the templates and upcoming jobs of schedulers affected by deleting `keys`."""
         for name, scheduler in self._schedulers.items():
             loses_template = layout.SCHEDULED + name in keys
@@ -347,14 +355,14 @@ class History:
             ids = layout.next_job_ids(name, int(float(scheduler.next)))
             for job in filter(None, map(self.jobs.get, ids)):
                 if job.state and job.state not in FINISHED:
-                    as_it_was = replace(job)
+                    job_copy = replace(job)
                     scheduler.next_job = Loss(
-                        as_it_was, "lost", time_ms, was_locked=False, has_hash=True
+                        job_copy, "lost", time_ms, was_locked=False, has_hash=True
                     )
             if loses_template:
                 self.lost_templates[name] = replace(scheduler, fields=dict(scheduler.fields))
 
-    def _trimmed_with(self, drained: Sequence[Job]) -> list[Job]:
+    def _find_trimmed_jobs(self, drained: Sequence[Job]) -> list[Job]:
         """Return the waiting scheduler jobs that a drain trimmed from the list.
 
         BullMQ 5 and 6 spare their hashes, but then trim the list by count, from its newest end.
@@ -364,10 +372,10 @@ class History:
             b"repeat:%b:%d" % (name, float(scheduler.next))
             for name, scheduler in self._schedulers.items()
         )
-        spared = filter(None, map(self.jobs.get, ids))
-        return [job for job in spared if job.state == "waiting" and job.rank > oldest]
+        surviving_jobs = filter(None, map(self.jobs.get, ids))
+        return [job for job in surviving_jobs if job.state == "waiting" and job.rank > oldest]
 
-    def _lose(self, job: Job, loss: Loss) -> None:
+    def _record_loss(self, job: Job, loss: Loss) -> None:
         if job.state:
             self.losses.append(loss)
             self._losses_by_id.setdefault(job.id, []).append(loss)
@@ -377,7 +385,7 @@ class History:
             # It had already lost its state, and now its hash is gone too.
             job.undoes.has_hash = False
 
-    def _lose_scheduler(self, name: bytes, fate: Fate) -> None:
+    def _record_lost_scheduler(self, name: bytes, fate: Fate) -> None:
         if (scheduler := self._schedulers.pop(name, None)) is None or not scheduler.next:
             return
         without_template = self.lost_templates.pop(name, None)
@@ -388,7 +396,7 @@ class History:
                 self.removed_schedulers.add(name)
             self._supersede(name, scheduler, fate)
 
-    def _lose_settings(self, *, is_own_pause: bool, is_undone: bool) -> None:
+    def _record_lost_settings(self, *, is_own_pause: bool, is_undone: bool) -> None:
         if is_own_pause and not self._was_paused:
             self._settings.pop("paused", None)
         if is_undone:
@@ -401,7 +409,7 @@ class History:
         self._was_paused = False
         self._deduplication = {}
 
-    def _forget(self, suffix: bytes) -> None:
+    def _delete_key(self, suffix: bytes) -> None:
         self._unwritable.discard(suffix)
         if self.jobs.pop(suffix, None):
             return
@@ -415,99 +423,99 @@ class History:
         else:
             self._write_job(b"DEL", (b"DEL", suffix))
 
-    def _write(self, name: bytes, words: Words) -> None:
-        suffix = words[1]
-        if suffix in ONLY_OF_BULLMQ and name in _HASH_WRITES and b"timestamp" in words[2::2]:
+    def _write(self, name: bytes, args: Words) -> None:
+        suffix = args[1]
+        if suffix in ONLY_OF_BULLMQ and name in _HASH_WRITES and b"timestamp" in args[2::2]:
             self._unwritable.add(suffix)
         elif state := _STATES.get(suffix):
-            if suffix == b"paused" or (name == b"RENAME" and b"paused" in words[2:3]):
+            if suffix == b"paused" or (name == b"RENAME" and b"paused" in args[2:3]):
                 self.has_paused_list = True
-            self._write_state(state, name, words)
+            self._write_state(state, name, args)
         elif suffix == b"id" and name in (b"INCR", b"INCRBY", b"SET"):
-            number = int(words[-1]) if words[-1].isdigit() else 1
+            number = int(args[-1]) if args[-1].isdigit() else 1
             self._set_counter(number if name == b"SET" else self._counter + number)
         elif suffix == b"repeat" and name == b"ZADD":
-            for member, score in scored_members(words):
+            for member, score in scored_members(args):
                 self._schedule(member, score)
         elif suffix in (b"meta", b"meta-paused"):
-            self._write_settings(name, words)
+            self._write_settings(name, args)
         elif suffix.startswith(_MERGE):
-            self._write_merge(name, words)
+            self._write_merge(name, args)
         elif suffix not in RESERVED:
-            self._write_job(name, words)
+            self._write_job(name, args)
 
-    def _write_merge(self, name: bytes, words: Words) -> None:
-        copy = self._merges.setdefault(words[1], deque())
+    def _write_merge(self, name: bytes, args: Words) -> None:
+        merged_ids = self._merges.setdefault(args[1], deque())
         if name == b"RPUSH":
-            copy.extend(words[2:])
+            merged_ids.extend(args[2:])
         elif name == b"LPUSH":
-            copy.extendleft(words[2:])
+            merged_ids.extendleft(args[2:])
         elif name == b"RENAME":
-            for job in filter(None, map(self.jobs.get, reversed(self._merges.pop(words[1])))):
+            for job in filter(None, map(self.jobs.get, reversed(self._merges.pop(args[1])))):
                 if job.state in ("", "waiting"):  # else a worker took it while it was copied
-                    self._place(job, "waiting")
+                    self._set_state(job, "waiting")
 
-    def _write_settings(self, name: bytes, words: Words) -> None:
-        if words[1] == b"meta-paused":
+    def _write_settings(self, name: bytes, args: Words) -> None:
+        if args[1] == b"meta-paused":
             self._was_paused = "paused" in self._settings
             self._settings["paused"] = "1"
             return
         # Bull 4 sets the field after its own key, which has recorded the pause already.
-        if name == b"HSET" and words[2] == b"paused" and self.major != _BULL:
+        if name == b"HSET" and args[2] == b"paused" and self.major != _BULL:
             self._was_paused = "paused" in self._settings
-        update_hash(self._settings, name, words)
+        update_hash(self._settings, name, args)
 
-    def _write_state(self, state: str, name: bytes, words: Words) -> None:
+    def _write_state(self, state: str, name: bytes, args: Words) -> None:
         if name == b"ZADD":
-            for member, score in scored_members(words):
+            for member, score in scored_members(args):
                 if job := self.jobs.get(member):
-                    self._place(job, state, score)
+                    self._set_state(job, state, score)
         elif name in (b"LPUSH", b"RPUSH", b"LINSERT"):
-            for job in filter(None, map(self.jobs.get, members_of(name, words))):
-                self._place(job, state)
+            for job in filter(None, map(self.jobs.get, members_of(name, args))):
+                self._set_state(job, state)
                 # Workers take jobs from the right end, so further left means later.
                 if name == b"RPUSH":
                     self._lowest_rank -= 1
                     job.rank = self._lowest_rank
-                elif name == b"LINSERT" and (pivot := self.jobs.get(words[3])):
-                    is_later = words[2].upper() == b"BEFORE"
+                elif name == b"LINSERT" and (pivot := self.jobs.get(args[3])):
+                    is_later = args[2].upper() == b"BEFORE"
                     job.rank = pivot.rank + (0.5 if is_later else -0.5)
 
-    def _write_job(self, name: bytes, words: Words) -> None:
-        suffix = words[1]
-        names = words[2::2] if name in _HASH_WRITES else ()
+    def _write_job(self, name: bytes, args: Words) -> None:
+        suffix = args[1]
+        names = args[2::2] if name in _HASH_WRITES else ()
         job = self.jobs.get(suffix)
         part = b""
         # Some keys of a queue, such as `limiter`, are legal ids where the queue does not use them.
         if b"timestamp" in names and (
             suffix in layout.QUEUE_KEYS or layout.classify(suffix).role not in _NEVER_JOBS
         ):
-            timestamp = words[3 + 2 * names.index(b"timestamp")]
+            timestamp = args[3 + 2 * names.index(b"timestamp")]
             if job is None or job.timestamp != timestamp:
                 if job and self.counter_lost_ms and job.state not in FINISHED:
                     loss = Loss(job, "lost", self.counter_lost_ms, was_locked=True, has_hash=False)
-                    self._lose(job, loss)
-                job = self._create(suffix, timestamp)
+                    self._record_loss(job, loss)
+                job = self._create_job(suffix, timestamp)
         elif job and b"processedOn" in names:
-            self._place(job, "active")
+            self._set_state(job, "active")
         elif job is None:
             # The key may be a part of a job, such as `ID:logs`.
             owner, _colon, part = suffix.rpartition(b":")
             job = self.jobs.get(owner) if to_text(part) in layout.JOB_PARTS else None
         if job and not part and b"deid" in names:
-            job.deduplication_id = words[3 + 2 * names.index(b"deid")]
+            job.deduplication_id = args[3 + 2 * names.index(b"deid")]
             self._replace_duplicates(job)
         if job:
             if self.keeps_content:
-                job.writes += ((name, part, *words[2:]),)
+                job.writes += ((name, part, *args[2:]),)
         elif suffix.startswith(layout.SCHEDULED):
             scheduler = self._schedulers.get(suffix.removeprefix(layout.SCHEDULED))
             if scheduler:
-                update_hash(scheduler.fields, name, words)
+                update_hash(scheduler.fields, name, args)
             if b"name" in names:
                 self.lost_templates.pop(suffix.removeprefix(layout.SCHEDULED), None)
 
-    def _create(self, name: bytes, timestamp: bytes) -> Job:
+    def _create_job(self, name: bytes, timestamp: bytes) -> Job:
         self._highest_rank += 1
         job = self.jobs[name] = Job(name, timestamp, rank=self._highest_rank)
         saved_id = name.removesuffix(b"-" + timestamp)  # strip the suffix added by `--new-ids`
@@ -534,7 +542,7 @@ class History:
             if loss.fate == "lost" and loss.time_ms <= before_ms:
                 loss.fate = "added again"
 
-    def _place(self, job: Job, state: str, score: bytes = b"") -> None:
+    def _set_state(self, job: Job, state: str, score: bytes = b"") -> None:
         if loss := job.undoes:
             # The hash survived, so the restore did not write the job's content again.
             if loss.has_hash and job.source is None and not loss.new_id:
@@ -550,9 +558,9 @@ class History:
 
     def _schedule(self, name: bytes, due: bytes) -> None:
         scheduler = self._schedulers.setdefault(name, Scheduler())
-        before = self.lost_schedulers.pop(name, scheduler)
-        if before.next and float(before.next) != float(due):
-            self._supersede(name, before, "back")
+        previous = self.lost_schedulers.pop(name, scheduler)
+        if previous.next and float(previous.next) != float(due):
+            self._supersede(name, previous, "back")
         scheduler.next = due
         self.removed_schedulers.discard(name)
 
@@ -572,9 +580,9 @@ class History:
 
 def _removed_schedulers(writes: Sequence[Write]) -> list[bytes]:
     members: list[bytes] = []
-    for _db, name, words in writes:
-        if name == b"ZREM" and words[1] == b"repeat":
-            members += words[2:]
+    for _db, name, args in writes:
+        if name == b"ZREM" and args[1] == b"repeat":
+            members += args[2:]
     return members
 
 

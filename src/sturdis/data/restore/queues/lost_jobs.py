@@ -28,7 +28,7 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 Load = Callable[[int], QueuePart]
-"""Returns the exported line for a reference that was passed to `History.begin`."""
+"""Returns the exported line for a reference that was passed to `History.load_export`."""
 
 
 _NO_JOB = JobLine(format=WHOLE_FORMAT, prefix="", queue="", state="", id="", fields={}, place="")
@@ -42,9 +42,9 @@ class LostJobs:
         self.queue = queue
         self.history = history
         self._policy = policy
-        wanted = ("lost", "added again") if policy.new_ids else ("lost",)
-        losses = [*history.losses, *history.jobs_of_stopped_schedulers()]
-        self._newest = {loss.job.id: loss for loss in losses if loss.fate in wanted}
+        restorable_fates = ("lost", "added again") if policy.new_ids else ("lost",)
+        losses = [*history.losses, *history.get_orphaned_next_jobs()]
+        self._newest = {loss.job.id: loss for loss in losses if loss.fate in restorable_fates}
         self._schedulers = history.lost_templates | history.lost_schedulers
         self._next_jobs = {
             job
@@ -59,8 +59,8 @@ class LostJobs:
         self.reused: list[Loss] = []
         """Jobs that are skipped because the application has added them again."""
         for loss in losses:
-            fate = self.fate_of(loss)
-            self.outcome.count(to_text(loss.job.id), fate)
+            fate = self.decide_outcome(loss)
+            self.outcome.record_job(to_text(loss.job.id), fate)
             if fate in rules.RESTORED:
                 self.restored.append(loss)
             elif fate == "reused":
@@ -72,99 +72,105 @@ class LostJobs:
         """Whether there is nothing to restore for this queue."""
         return not (self.restored or self._schedulers or self.history.lost_settings)
 
-    def fate_of(self, loss: Loss) -> rules.Fate:
+    def decide_outcome(self, loss: Loss) -> rules.Fate:
         """Decide whether a lost job is restored, and if not, why."""
         job = loss.job
         if loss.fate != "lost" and loss.fate != "added again":  # noqa: PLR1714  narrows the type
             return rules.fate_of(rules.Knowledge(explained=loss.fate), self._policy)
         # Lost jobs with the same custom ID are duplicates, so only the newest is restored.
         is_older = self._newest.get(job.id) is not loss and rules.names_its_work(to_text(job.id))
-        known = rules.Knowledge(
+        job_facts = rules.Knowledge(
             is_added_again=loss.fate == "added again" or is_older,
             was_running=job.state == "active" and loss.was_locked,
             may_have_run=loss.may_have_run,
             drives_scheduler=job.id in self._next_jobs and not is_older,
         )
-        return rules.fate_of(known, self._policy)
+        return rules.fate_of(job_facts, self._policy)
 
     def is_interrupted(self, loss: Loss) -> bool:
         """Return whether a job was active when it was lost, and is restored as failed."""
-        return loss.job.state == "active" and self.fate_of(loss) == "interrupted"
+        return loss.job.state == "active" and self.decide_outcome(loss) == "interrupted"
 
-    def awaited_children(self, load: Load) -> Iterator[str]:
+    def iter_pending_children(self, load: Load) -> Iterator[str]:
         """Yield the keys of the children that the restored jobs were waiting for."""
         for loss in self.restored:
             if loss.job.state == "waiting-children":
-                saved = None if loss.job.source is None else load(loss.job.source)
-                line = saved if isinstance(saved, JobLine) else _NO_JOB
+                saved_line = None if loss.job.source is None else load(loss.job.source)
+                line = saved_line if isinstance(saved_line, JobLine) else _NO_JOB
                 yield from _with_writes(line, loss.job).dependencies
 
-    def lines(self, load: Load, file: str) -> Iterator[QueuePart]:
+    def iter_lines(self, load: Load, file: str) -> Iterator[QueuePart]:
         """Yield the lines of an export named `file`, with children before their parents."""
         history = self.history
         queue = self.queue
-        common: dict[str, Any] = {"format": WHOLE_FORMAT, "file": file, "reason": WHOLE}
-        common |= {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
-        ahead = self._jobs_ahead()
+        common_fields: dict[str, Any] = {"format": WHOLE_FORMAT, "file": file, "reason": WHOLE}
+        common_fields |= {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
+        predecessors = self._map_predecessors()
         self.outcome.files.add(file)
         for loss in sorted(self.restored, key=_file_order):
-            saved = _NO_JOB if loss.job.source is None else load(loss.job.source)
-            line = _with_writes(saved if isinstance(saved, JobLine) else _NO_JOB, loss.job)
-            line = replace(line, id=self._id(loss), major=history.major, **common)
-            yield self._placed(line, loss, ahead)
-            if self.is_interrupted(loss) and (held := rules.held_back(line)):
+            saved_line = _NO_JOB if loss.job.source is None else load(loss.job.source)
+            line = _with_writes(
+                saved_line if isinstance(saved_line, JobLine) else _NO_JOB, loss.job
+            )
+            line = replace(
+                line, id=self._get_restored_id(loss), major=history.major, **common_fields
+            )
+            yield self._set_state_and_position(line, loss, predecessors)
+            if self.is_interrupted(loss) and (held_job := rules.held_back(line)):
                 self.outcome.held_back += 1
-                yield held
+                yield held_job
         for name, scheduler in self._schedulers.items():
             values = {
                 "id": to_text(name),
                 "next": to_text(scheduler.next),
                 "fields": scheduler.fields,
             }
-            yield SchedulerLine(kind="scheduler", **(common | values))
+            yield SchedulerLine(kind="scheduler", **(common_fields | values))
         for key in map(load, history.lost_keys):
             if isinstance(key, KeyLine):
-                yield replace(key, **common)
+                yield replace(key, **common_fields)
         for name, (job, expires) in history.lost_deduplication.items():
             if expires != b"-1":  # otherwise it is restored with its job
                 content = {"key": to_text(name), "values": [to_text(job)], "expires": int(expires)}
-                yield KeyLine(kind="key", **(common | content))
+                yield KeyLine(kind="key", **(common_fields | content))
         yield QueueLine(
             kind="queue",
             major=history.major,
             settings=history.lost_settings,
             is_paused="paused" in history.lost_settings,
             last_id=history.last_id,
-            **common,
+            **common_fields,
         )
 
-    def _id(self, loss: Loss) -> str:
+    def _get_restored_id(self, loss: Loss) -> str:
         job = loss.job
         # Of several lost jobs with one id, only the newest can keep it.
         if self._newest[job.id] is loss:
             return to_text(job.id)
         return to_text(job.id + b"-" + job.timestamp)
 
-    def _jobs_ahead(self) -> dict[int, str]:
+    def _map_predecessors(self) -> dict[int, str]:
         """Map `id(loss)` of each job restored as waiting to the id of the job ahead of it."""
-        listed = [
-            (loss.job.state == "waiting", loss.job.rank, self._id(loss), id(loss))
+        entries = [
+            (loss.job.state == "waiting", loss.job.rank, self._get_restored_id(loss), id(loss))
             for loss in self.restored
             if loss.job.state in ("waiting", "active") and not self.is_interrupted(loss)
         ]
         survivors = (job for job in self.history.jobs.values() if job.state == "waiting")
-        order = sorted(chain(listed, ((True, job.rank, to_text(job.id), 0) for job in survivors)))
+        order = sorted(chain(entries, ((True, job.rank, to_text(job.id), 0) for job in survivors)))
         names = ("", *(name for _waits, _rank, name, _loss in order))
         return {entry[-1]: name for entry, name in zip(order, names, strict=False)}
 
-    def _placed(self, line: JobLine, loss: Loss, ahead: Mapping[int, str]) -> JobLine:
+    def _set_state_and_position(
+        self, line: JobLine, loss: Loss, predecessors: Mapping[int, str]
+    ) -> JobLine:
         state = loss.job.state
-        place = ahead.get(id(loss), to_text(loss.job.score))
+        place = predecessors.get(id(loss), to_text(loss.job.score))
         is_paused = "paused" in self.history.lost_settings
         if state == "waiting" and is_paused and self.history.has_paused_list:
             state = "paused"
         line = replace(line, state=state, place=place, is_untraced=loss.may_have_run)
-        return rules.returning(line, self.fate_of(loss), loss.time_ms)
+        return rules.returning(line, self.decide_outcome(loss), loss.time_ms)
 
 
 def _file_order(loss: Loss) -> tuple[bool, float]:
@@ -187,46 +193,48 @@ def _with_writes(line: JobLine, job: Job) -> JobLine:
     for name in layout.ENDED_CHILDREN:
         pairs = getattr(line, name)
         parts[name.encode()] = dict(zip(pairs[::2], pairs[1::2], strict=True))
-    for words in job.writes:
-        if words[1] == b"de":
-            deduplication = [*map(to_text, words[2:])]
-        elif words[1] == b"dn":
+    for args in job.writes:
+        if args[1] == b"de":
+            deduplication = [*map(to_text, args[2:])]
+        elif args[1] == b"dn":
             deduplication = (
-                [deduplication[0], "-1", *map(to_text, words[2:])] if deduplication else []
+                [deduplication[0], "-1", *map(to_text, args[2:])] if deduplication else []
             )
-        elif words[1] == b"logs":
-            logs = _update_list(logs, words)
+        elif args[1] == b"logs":
+            logs = _update_list(logs, args)
         else:
-            _update_collection(parts[words[1]], words)
-    ended = {name: [*chain(*parts[name.encode()].items())] for name in layout.ENDED_CHILDREN}
+            _update_collection(parts[args[1]], args)
+    finished_children = {
+        name: [*chain(*parts[name.encode()].items())] for name in layout.ENDED_CHILDREN
+    }
     return replace(
         line,
         fields=parts[b""],
         logs=logs,
         dependencies=[*parts[b"dependencies"]],
         deduplication=deduplication,
-        **ended,
+        **finished_children,
     )
 
 
-def _update_list(entries: list[str], words: Words) -> list[str]:
-    if words[0] == b"RPUSH":
-        entries += map(to_text, words[2:])
-    elif words[0] == b"LTRIM":
-        return entries[int(words[2]) : int(words[3]) + 1 or None]
-    return [] if words[0] == b"DEL" else entries
+def _update_list(entries: list[str], args: Words) -> list[str]:
+    if args[0] == b"RPUSH":
+        entries += map(to_text, args[2:])
+    elif args[0] == b"LTRIM":
+        return entries[int(args[2]) : int(args[3]) + 1 or None]
+    return [] if args[0] == b"DEL" else entries
 
 
-def _update_collection(members: dict[str, str], words: Words) -> None:
+def _update_collection(members: dict[str, str], args: Words) -> None:
     """Apply a command to a hash, set or sorted set that is represented as a dict."""
-    match words[0]:
+    match args[0]:
         case b"DEL":
             members.clear()
         case b"SADD":
-            members.update(dict.fromkeys(map(to_text, words[2:]), ""))
+            members.update(dict.fromkeys(map(to_text, args[2:]), ""))
         case b"ZADD":
             members.update(
-                (to_text(member), to_text(score)) for member, score in scored_members(words)
+                (to_text(member), to_text(score)) for member, score in scored_members(args)
             )
         case name:
-            update_hash(members, b"HDEL" if name in (b"SREM", b"ZREM") else name, words)
+            update_hash(members, b"HDEL" if name in (b"SREM", b"ZREM") else name, args)

@@ -104,8 +104,8 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
     """
     store = open_store(request.store)
     chains = segments.chains(store)
-    listed = shrinkage.listed(store, chains, shrinkage.reviewed(store))
-    losses = [loss for loss in listed if not loss.unknown]
+    all_losses = shrinkage.listed(store, chains, shrinkage.reviewed(store))
+    losses = [loss for loss in all_losses if not loss.unknown]
     deletions = [
         loss for loss in losses if loss.cause != "restart" and loss.time_ms >= request.since_ms
     ]
@@ -116,16 +116,19 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
     if not starts_ms:
         return Report({}, {}, losses=losses)
     since = AtTime(min(starts_ms))
-    undo = stream.UndoRequest(request.store, since, (), request.policy, request.server)
+    undo_request = stream.UndoRequest(request.store, since, (), request.policy, request.server)
     with temporary_folder("missing") as folder:
-        replay = stream.Search(undo, folder, tell)
-        lost, saved = replay.follow(positions={loss.position for loss in deletions}), None
+        replay = stream.Search(undo_request, folder, tell)
+        lost, saved_count = (
+            replay.find_losses(positions={loss.position for loss in deletions}),
+            None,
+        )
         if path and not all(jobs.is_empty for jobs in lost):
             replay.write(lost, path, "pass another file with --export FILE")
-            saved = sum(len(jobs.restored) for jobs in lost)
+            saved_count = sum(len(jobs.restored) for jobs in lost)
     result = replay.found(lost)
     schedulers = {jobs.queue: names for jobs in lost if (names := _lost_schedulers(live, jobs))}
-    return Report(_by_group(live, lost, result), schedulers, result, saved, losses)
+    return Report(_by_group(live, lost, result), schedulers, result, saved_count, losses)
 
 
 def _by_group(live: Link | None, lost: Sequence[LostJobs], result: Found) -> dict[Group, list[str]]:
@@ -136,17 +139,17 @@ def _by_group(live: Link | None, lost: Sequence[LostJobs], result: Found) -> dic
     for jobs in lost:
         for loss, name in _still_missing(live, jobs):
             gap = gaps[loss.time_ms] if loss.is_of_gap else _cause(loss, jobs.queue, deletions)
-            ran = "unknown" if loss.fate == "vanished" else RAN.get(loss.job.state, "no")
+            run_status = "unknown" if loss.fate == "vanished" else RAN.get(loss.job.state, "no")
             if gap is not None:
-                ids.setdefault(Group(gap, jobs.queue, loss.job.state, ran), []).append(name)
+                ids.setdefault(Group(gap, jobs.queue, loss.job.state, run_status), []).append(name)
     return dict(sorted(ids.items(), key=lambda pair: pair[0].gap.since_ms))
 
 
 def _cause(loss: Loss, queue: Queue, deletions: Sequence[Event]) -> Gap | None:
     """Return the most recent deletion that could have removed a job."""
     for event in reversed(deletions):
-        has_hit = event.db in (None, queue.db or 0) and event.base in (b"", queue.base_bytes)
-        if has_hit and event.time_ms <= loss.time_ms:
+        affects_queue = event.db in (None, queue.db or 0) and event.base in (b"", queue.base_bytes)
+        if affects_queue and event.time_ms <= loss.time_ms:
             return Gap(event.time_ms, event.time_ms, event.kind)
     return None
 
@@ -157,7 +160,7 @@ def _still_missing(live: Link | None, lost: LostJobs) -> Iterator[tuple[Loss, st
     if live is None:
         yield from ((loss, to_text(loss.job.id)) for loss in losses)
         return
-    losses = [loss for loss in losses if lost.fate_of(loss) in (*RESTORED, "vanished")]
+    losses = [loss for loss in losses if lost.decide_outcome(loss) in (*RESTORED, "vanished")]
     for start in range(0, len(losses), AT_ONCE):
         yield from _lacking(live, lost.queue, losses[start : start + AT_ONCE])
 

@@ -47,21 +47,21 @@ def search(
         return Report(*_listed(store, losses, parts, None), problems=problems)
     with (
         temporary_folder("missing") as folder,
-        server.link() as link,
-        scripts.allowed(link, f"{server.name} does not allow reading its queues"),
+        server.link() as conn,
+        scripts.allowed(conn, f"{server.name} does not allow reading its queues"),
     ):
-        chooser = Chooser(store, link, (), FolderStore(str(folder / "new")), server.sentinels)
-        parts = [chooser.part_of(loss) for loss in losses]
-        lost = folder / "lost.jsonl"
-        outcomes = exports.find(store, parts[::-1], link, lost, Options(request.policy))
-        lacking = {_identity(line) for _offset, line in restore_file.lines(lost)}
-        ids, schedulers = _listed(store, losses, parts, lacking)
-        saved = None
+        chooser = Chooser(store, conn, (), FolderStore(str(folder / "new")), server.sentinels)
+        parts = [chooser.get_loss_part(loss) for loss in losses]
+        lost_path = folder / "lost.jsonl"
+        outcomes = exports.find(store, parts[::-1], conn, lost_path, Options(request.policy))
+        missing_keys = {_identity(line) for _offset, line in restore_file.lines(lost_path)}
+        ids, schedulers = _listed(store, losses, parts, missing_keys)
+        saved_count = None
         if path and (ids or schedulers):
-            exports.save(lost, path)
-            saved = sum(map(len, ids.values()))
+            exports.save(lost_path, path)
+            saved_count = sum(map(len, ids.values()))
     search_result = Found(outcomes=outcomes, start_ms=0, end_ms=0)
-    return Report(ids, schedulers, search_result, saved, problems=problems)
+    return Report(ids, schedulers, search_result, saved_count, problems=problems)
 
 
 def _identity(line: QueuePart) -> tuple[object, ...]:
@@ -70,7 +70,7 @@ def _identity(line: QueuePart) -> tuple[object, ...]:
 
 
 def _listed(
-    store: Store, losses: list[Loss], parts: list[Part], lacking: Container[object] | None
+    store: Store, losses: list[Loss], parts: list[Part], missing_keys: Container[object] | None
 ) -> tuple[dict[Group, list[str]], dict[Queue, list[str]]]:
     """Return the IDs of lost jobs and schedulers, optionally only those still missing."""
     ids: dict[Group, list[str]] = {}
@@ -80,11 +80,15 @@ def _listed(
         gap = Gap(time_ms, time_ms, loss.kind or "deletion")
         for line, _content in storage.lines(part.store or store, part.record):
             queue = restore_file.queue_of(line)
-            if queue not in loss.queues or not (lacking is None or _identity(line) in lacking):
+            if queue not in loss.queues or not (
+                missing_keys is None or _identity(line) in missing_keys
+            ):
                 continue
             if isinstance(line, SchedulerLine):
                 schedulers.setdefault(queue, []).append(line.id)
-            elif isinstance(line, JobLine) and (lacking or line.doubt != "removed"):
-                ran = "unknown" if line.doubt == "may_have_run" else RAN.get(line.state, "no")
-                ids.setdefault(Group(gap, queue, line.state, ran), []).append(line.id)
+            elif isinstance(line, JobLine) and (missing_keys or line.doubt != "removed"):
+                run_status = (
+                    "unknown" if line.doubt == "may_have_run" else RAN.get(line.state, "no")
+                )
+                ids.setdefault(Group(gap, queue, line.state, run_status), []).append(line.id)
     return ids, schedulers

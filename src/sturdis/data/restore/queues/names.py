@@ -26,12 +26,12 @@ def look_up(
         ArchiveError: `archive.moment`: a queue is not in the store.
         UsageError: `usage`: a name is empty, or matches several prefixes.
     """
-    known: set[Queue] = set()
+    known_queues: set[Queue] = set()
     for batch in stored:
-        known.update(Queue(queue.prefix, queue.name) for queue in batch)
-        if all(_matches(name, known) for name in typed):
+        known_queues.update(Queue(queue.prefix, queue.name) for queue in batch)
+        if all(_matches(name, known_queues) for name in typed):
             break
-    return [*dict.fromkeys(_single_match(name, known, start_ms) for name in typed)]
+    return [*dict.fromkeys(_single_match(name, known_queues, start_ms) for name in typed)]
 
 
 def _matches(name: str, seen: Collection[Queue]) -> list[Queue]:
@@ -41,24 +41,24 @@ def _matches(name: str, seen: Collection[Queue]) -> list[Queue]:
 
 
 def _single_match(name: str, seen: Collection[Queue], start_ms: int) -> Queue:
-    matches, shown = _matches(name, seen), units.printable(name)
+    matches, display_name = _matches(name, seen), units.printable(name)
     if len(matches) > 1:
         raise UsageError(
             "usage",
-            f"the backup has several queues named {shown}, so nothing was restored",
+            f"the backup has several queues named {display_name}, so nothing was restored",
             why=f"it contains {units.listed([*map(str, matches)], SHOWN)}",
             do=f"include the prefix, as in --queue {matches[0]}",
         )
     if not matches:
         nearest = suggest.nearest(named(name), seen)
-        stored = units.listed(sorted(queue.short for queue in seen), SHOWN)
+        queue_list = units.listed(sorted(queue.short_name for queue in seen), SHOWN)
         raise ArchiveError(
             "archive.moment",
             (
-                f"the backup has no queue {shown} at any time since its oldest restore point "
+                f"the backup has no queue {display_name} at any time since its oldest restore point "
                 f"({times.shown(start_ms)}), so nothing was restored"
             ),
-            why=f"it contains {stored or 'no queues'}",
+            why=f"it contains {queue_list or 'no queues'}",
             do=suggest.question(nearest)
             if nearest
             else "pass one of those queues, or --all-queues",

@@ -34,10 +34,10 @@ def plan(status: Status, obstacle: SturdisError | None, *, is_agreed: bool) -> O
         is_agreed: Whether the user passed --yes.
     """
     # List losses last, closest to the prompt.
-    quiet = status.quiet[-SHOWN_QUIET:]
-    losses = [*quiet, *status.losses, *filter(None, [status.suspected])]
-    numbers = range(len(quiet) + 1, len(losses) + 1)
-    likeliest = [number for number in numbers if losses[number - 1].is_certain]
+    quiet_losses = status.quiet[-SHOWN_QUIET:]
+    losses = [*quiet_losses, *status.losses, *filter(None, [status.suspected])]
+    numbers = range(len(quiet_losses) + 1, len(losses) + 1)
+    default_numbers = [number for number in numbers if losses[number - 1].is_certain]
     # After a flush, the latest point is as empty as the server. The user wants the lost jobs.
     if obstacle is None and losses and not is_agreed:
         what, why = (
@@ -47,31 +47,31 @@ def plan(status: Status, obstacle: SturdisError | None, *, is_agreed: bool) -> O
         obstacle = UsageError(
             "usage.not_agreed", what, why=why, do="choose an earlier point with --to"
         )
-    refusal = obstacle and _refusal(obstacle, status, has_losses=bool(losses))
-    return Offer(losses, status.quiet[:-SHOWN_QUIET], likeliest or [*numbers[-1:]], refusal)
+    error = obstacle and _refusal(obstacle, status, has_losses=bool(losses))
+    return Offer(losses, status.quiet[:-SHOWN_QUIET], default_numbers or [*numbers[-1:]], error)
 
 
 def _refusal(obstacle: SturdisError, status: Status, *, has_losses: bool) -> SturdisError:
     """Build the error to raise if no loss is selected, keeping the original error code."""
-    what, why, do = obstacle.what, obstacle.why, obstacle.do
+    what, why, hint = obstacle.what, obstacle.why, obstacle.do
     # Export mode can never restore a whole server, so that error is not worth showing.
     has_only_queues = obstacle.code == "archive.foreign"
     if has_losses:
-        full = f". A full restore is not possible, because {what}: {why}"
-        why = f"no loss was chosen{'' if has_only_queues else full}"
-        do = (
+        full_restore_note = f". A full restore is not possible, because {what}: {why}"
+        why = f"no loss was chosen{'' if has_only_queues else full_restore_note}"
+        hint = (
             "run one of the listed commands, or run this command in a terminal without --yes to "
             "choose a loss"
         )
-        return type(obstacle)(obstacle.code, "nothing was restored", why=why, do=do)
+        return type(obstacle)(obstacle.code, "nothing was restored", why=why, do=hint)
     # The original error suggests --replace, which would discard writes newer than the backup.
     if obstacle.code == "target.in_use":
         why = f"{why}, and no lost jobs were found"
-        do = "to inspect the backup's data, restore it into a directory with --into DIR"
+        hint = "to inspect the backup's data, restore it into a directory with --into DIR"
     if has_only_queues:
         what, why = "nothing was restored", "the backup contains no lost jobs"
-        do = "note that removing individual or completed jobs does not count as a loss"
+        hint = "note that removing individual or completed jobs does not count as a loss"
     advice = status.advice
-    search = restore_command(advice.store, (), (advice.target, *advice.options), ("TIME",))
-    do = f"{do}\nTo restore everything that was deleted after a given time, run:\n  {search}"
-    return type(obstacle)(obstacle.code, what, why=why, do=do)
+    search_command = restore_command(advice.store, (), (advice.target, *advice.options), ("TIME",))
+    hint = f"{hint}\nTo restore everything that was deleted after a given time, run:\n  {search_command}"
+    return type(obstacle)(obstacle.code, what, why=why, do=hint)

@@ -25,7 +25,7 @@ class LeftOut(Struct, frozen=True):
         names = [str(Queue(queue.prefix, queue.name, queue.db or 0)) for queue in self.queues]
         return f"the lost jobs of {units.listed(names, SHOWN)}"
 
-    def values(self) -> dict[str, object]:
+    def to_dict(self) -> dict[str, object]:
         """Return the JSON fields."""
         return {"queues": [*map(queue_values, self.queues)], "command": self.command}
 
@@ -44,7 +44,7 @@ def left_out(
     if server is None or not server.address.is_of_db:
         return []
     whole_server = server.without_db()
-    advice = Advice.of(request.store, whole_server)
+    advice = Advice.from_server(request.store, whole_server)
     try:
         # Replication mode records every loss, but export mode needs the server for recent ones.
         status = backup.status(whole_server if backup.kind == "exports" else None, advice)
@@ -69,5 +69,5 @@ def left_out(
 
 
 def _command(loss: Loss, queues: Sequence[Queue], advice: Advice) -> str:
-    into = (advice.target, *advice.options)
-    return loss_command(advice.store, loss.point, queues or loss.named_queues, into)
+    target_args = (advice.target, *advice.options)
+    return loss_command(advice.store, loss.point, queues or loss.named_queues, target_args)

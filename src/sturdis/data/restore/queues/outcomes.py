@@ -109,7 +109,7 @@ class Outcome(Struct):
     added_again: list[tuple[str, str, str]] = field(default_factory=list)
     """The ID, timestamp and file of each job whose outcome is `reused`."""
 
-    def count(self, job: str, fate: Fate) -> None:
+    def record_job(self, job: str, fate: Fate) -> None:
         """Record the outcome for a job."""
         self.jobs[fate] += 1
         if fate in NAMED or fate == "unknown":
@@ -125,7 +125,7 @@ class OtherAccident(Struct, frozen=True):
     """The `--to` value that would restore these jobs."""
 
     @classmethod
-    def of(cls, event: Event) -> "OtherAccident":
+    def from_event(cls, event: Event) -> "OtherAccident":
         """Create an instance from a deletion event in the replication stream."""
         return cls(event.time_ms, str(event), event.position)
 

@@ -37,7 +37,7 @@ def plan(
     if not (outcome.jobs["unknown"] if options.pause is None else options.pause):
         return
     queue = outcome.queue
-    with keyspace.selected(link := masters.link_of(queue), queue.db):
+    with keyspace.selected(link := masters.get_connection(queue), queue.db):
         snapshots = queues.look(link, [queue])
         live_major = (
             releases.release_for_pausing(link, queue) if snapshots and snapshots[0].major else 0
@@ -59,7 +59,7 @@ def pause(link: Link, outcomes: Sequence[Outcome]) -> None:
     with Masters(link) as masters:
         for outcome in outcomes:
             if outcome.pause_as:
-                master = masters.link_of(outcome.queue)
+                master = masters.get_connection(outcome.queue)
                 with keyspace.selected(master, outcome.queue.db):
                     pausing.pause(master, outcome.queue, outcome.pause_as, note)
 
@@ -76,6 +76,6 @@ def enforce_lost_pause(link: Link, queue: Queue, line: QueueLine, lost_ms: int) 
         # An earlier restore already paused the queue, so it was resumed deliberately.
         if history.has_file(link, queue, line.file):
             return line
-        later = events.read(link, queue, f"{lost_ms}-0", events.last_id(link, queue))
-        was_resumed = any(event.kind == "resumed" for event in later)
+        later_events = events.read(link, queue, f"{lost_ms}-0", events.last_id(link, queue))
+        was_resumed = any(event.kind == "resumed" for event in later_events)
     return line if was_resumed else replace(line, must_pause=True)

@@ -76,71 +76,81 @@ class Replay:
     def __init__(
         self, scope: Scope, scratch: Scratch, folder: Path, *, undo_removals: bool
     ) -> None:
-        self._scope, self._scratch = scope, scratch
+        self._scope, self._start_temp_server = scope, scratch
         self._folder, self._undo_removals = folder, undo_removals
         self._bases = {queue.base_bytes for queue in scope.queues}
         self._detector = Detector(self._bases)
-        self._exports = 0
+        self._export_count = 0
         self._unwritable: dict[int | None, set[bytes]] = {}
         """The job ids that each export could not hold, by the export's file number."""
-        self._reading: BinaryIO | None = None
-        self._reading_number = 0
+        self._open_file: BinaryIO | None = None
+        self._open_file_number = 0
         self.histories: dict[Queue, History] = {}
 
-    def follow(self, found: Iterable[Segment], start: int, undone: Sequence[Event]) -> None:
+    def replay_segments(
+        self, found: Iterable[Segment], start: int, undone: Sequence[Event]
+    ) -> None:
         """Replay a chain's segments from an offset. Only deletions in `undone` count as losses."""
         self._add_bases(event.base for event in undone if event.base)
         last = max((event.end for event in undone), default=0)
-        accidents = [event for event in undone if event.kind != "remove"]
-        flushes = {event.offset for event in accidents if not event.base}
+        bulk_deletions = [event for event in undone if event.kind != "remove"]
+        flushes = {event.offset for event in bulk_deletions if not event.base}
         needs_export = True
         stream = (unit for segment in found for unit in units(segment) if unit.offset >= start)
         for unit in stream:
-            writes = self._detector.by_queue(unit)
+            writes = self._detector.group_by_queue(unit)
             deletions = {
                 (deletion.db, deletion.base): deletion
-                for deletion in self._detector.deletions(unit)
+                for deletion in self._detector.find_deletions(unit)
             }
-            if any(name in _REPLACING for _db, name, _words in unit.writes):
-                known = {queue.db or 0 for queue in self.histories}  # not a staging database
-                needs_export |= any(db in known for db, _base in writes)
-                needs_export |= any(name == b"SWAPDB" for _db, name, _words in unit.writes)
+            if any(name in _REPLACING for _db, name, _args in unit.writes):
+                known_dbs = {queue.db or 0 for queue in self.histories}  # not a staging database
+                needs_export |= any(db in known_dbs for db, _base in writes)
+                needs_export |= any(name == b"SWAPDB" for _db, name, _args in unit.writes)
                 continue
             # A flush may affect queues that have not been seen yet.
-            finds_more = not self._scope.queues and unit.offset in flushes
-            if finds_more or (needs_export and (writes or deletions)):
-                self._begin(AtOffset(unit.offset, unit.history), finds_more=finds_more)
+            discover_queues = not self._scope.queues and unit.offset in flushes
+            if discover_queues or (needs_export and (writes or deletions)):
+                self._reset_histories(
+                    AtOffset(unit.offset, unit.history), discover_queues=discover_queues
+                )
                 needs_export = False
-            self._apply(unit, writes, deletions, accidents, keeps_content=unit.offset <= last)
+            self._apply(unit, writes, deletions, bulk_deletions, keeps_content=unit.offset <= last)
             for flush in (deletion for deletion in deletions.values() if not deletion.base):
                 for queue, history in self.histories.items():
                     if flush.db in (None, queue.db or 0):
                         is_undone = unit.offset in flushes
-                        history.delete(flush.kind, (), unit.time_ms, is_undone=is_undone)
+                        history.apply_deletion(flush.kind, (), unit.time_ms, is_undone=is_undone)
 
     def _apply(
         self,
         unit: Unit,
         writes: Mapping[tuple[int, bytes], Sequence[Write]],
         deletions: Mapping[tuple[int | None, bytes], Deletion],
-        accidents: Sequence[Event],
+        bulk_deletions: Sequence[Event],
         *,
         keeps_content: bool,
     ) -> None:
         """Apply a command or transaction to each queue that it writes to."""
-        undone = [place for place in deletions if _is_part(deletions[place], unit, accidents)]
+        undone = [
+            queue_key
+            for queue_key in deletions
+            if _is_part(deletions[queue_key], unit, bulk_deletions)
+        ]
         # Parents in other queues keep waiting, since their children will be restored.
-        spares_parents = any(deletions[place].kind in _OF_BULLMQ for place in undone)
-        for place, queue_writes in writes.items():
-            if history := self._history(*place):
+        spares_parents = any(deletions[queue_key].kind in _OF_BULLMQ for queue_key in undone)
+        for queue_key, queue_writes in writes.items():
+            if history := self._get_history(*queue_key):
                 history.keeps_content = keeps_content
-                if deletion := deletions.get(place):
-                    is_undone = place in undone
-                    history.delete(deletion.kind, queue_writes, unit.time_ms, is_undone=is_undone)
+                if deletion := deletions.get(queue_key):
+                    is_undone = queue_key in undone
+                    history.apply_deletion(
+                        deletion.kind, queue_writes, unit.time_ms, is_undone=is_undone
+                    )
                 elif not spares_parents:
                     history.write(queue_writes)
 
-    def cross(
+    def compare_across_gap(
         self,
         end: AtOffset,
         start: AtOffset | Link,
@@ -157,89 +167,97 @@ class Replay:
 
         Only one scratch server runs at a time, since each takes as much memory as the live one.
         """
-        crossings = {}
-        with self._scratch(end) as link:
-            for queue in self._queues(link, finds_more=not self._scope.queues):
+        comparisons = {}
+        with self._start_temp_server(end) as link:
+            for queue in self._find_queues(link, discover_queues=not self._scope.queues):
                 with keyspace.selected(link, queue.db):
                     progress = live.progress(link, queue)
                 went_back = queue in hit or (went_back_whole and not progress.last_event)
-                crossings[queue] = _Crossing(progress, went_back or None, _has_marks(link, queue))
+                comparisons[queue] = _Crossing(progress, went_back or None, _has_marks(link, queue))
                 # Loading the chain again would take longer than a needless export.
                 if went_back or went_back_whole:
-                    crossings[queue].export_before = self._load(link, queue)
-        if not crossings:
+                    comparisons[queue].export_before = self._load(link, queue)
+        if not comparisons:
             return False
-        with self._scratch(start) if isinstance(start, AtOffset) else nullcontext(start) as link:
-            self._read_after_gap(link, crossings)
+        with (
+            self._start_temp_server(start)
+            if isinstance(start, AtOffset)
+            else nullcontext(start) as link
+        ):
+            self._read_after_gap(link, comparisons)
 
-        doubtful = {
-            queue: crossing
-            for queue, crossing in crossings.items()
-            if crossing.went_back is not False
+        possibly_affected = {
+            queue: comparison
+            for queue, comparison in comparisons.items()
+            if comparison.went_back is not False
         }
-        if unloaded := [queue for queue in doubtful if doubtful[queue].export_before is None]:
-            with self._scratch(end) as link:
+        if unloaded := [
+            queue for queue in possibly_affected if possibly_affected[queue].export_before is None
+        ]:
+            with self._start_temp_server(end) as link:
                 for queue in unloaded:
-                    doubtful[queue].export_before = self._load(link, queue)
+                    possibly_affected[queue].export_before = self._load(link, queue)
         has_lost = False
-        for queue, crossing in doubtful.items():
-            has_lost |= self._resume(self.histories[queue], crossing, period_ms)
+        for queue, comparison in possibly_affected.items():
+            has_lost |= self._resume(self.histories[queue], comparison, period_ms)
         return has_lost
 
-    def _read_after_gap(self, link: Link, crossings: Mapping[Queue, _Crossing]) -> None:
-        existing = set(self._queues(link, finds_more=False))
-        for queue, crossing in crossings.items():
-            crossing.went_back = crossing.went_back or _went_back(link, queue, crossing.progress)
-            if crossing.went_back is False:
+    def _read_after_gap(self, link: Link, comparisons: Mapping[Queue, _Crossing]) -> None:
+        existing = set(self._find_queues(link, discover_queues=False))
+        for queue, comparison in comparisons.items():
+            comparison.went_back = comparison.went_back or _went_back(
+                link, queue, comparison.progress
+            )
+            if comparison.went_back is False:
                 continue
             # In this order: a job that runs meanwhile on a live server must show in its events.
             if queue in existing:
-                crossing.export_after = self._export(link, queue)
-                crossing.is_untraced = _is_untraced(link, queue, crossing.progress)
-                crossing.has_marks |= _has_marks(link, queue)
-            crossing.done = _done_since(link, queue, crossing.progress)
+                comparison.export_after = self._export(link, queue)
+                comparison.is_untraced = _is_untraced(link, queue, comparison.progress)
+                comparison.has_marks |= _has_marks(link, queue)
+            comparison.done = _done_since(link, queue, comparison.progress)
 
-    def _resume(self, history: History, crossing: _Crossing, period_ms: range) -> bool:
+    def _resume(self, history: History, comparison: _Crossing, period_ms: range) -> bool:
         """Continue a history after a gap, and return whether the queue has lost anything."""
-        lines = partial(self._lines, crossing.export_after)
-        went_back = bool(crossing.went_back)
+        lines = partial(self._iter_lines, comparison.export_after)
+        went_back = bool(comparison.went_back)
         untraced = Untraced()
-        if went_back and crossing.is_untraced:
+        if went_back and comparison.is_untraced:
             untraced = judge_missing_jobs(
-                (line for _reference, line in self._lines(crossing.export_before)),
+                (line for _reference, line in self._iter_lines(comparison.export_before)),
                 (line for _reference, line in lines()),
                 period_ms.stop,
-                trust_survivors=not (crossing.has_marks or crossing.progress.last_event),
+                trust_survivors=not (comparison.has_marks or comparison.progress.last_event),
             )
-        done = {*crossing.done, *(() if self._undo_removals else untraced.kept)}
+        done = {*comparison.done, *(() if self._undo_removals else untraced.kept)}
         has_lost = history.resume(
             lines, period_ms.start, done, went_back=went_back, may_have_run=untraced.may_have_run
         )
-        unwritable = self._unwritable.get(crossing.export_after, set())
-        return history.keep_unwritable(unwritable, is_loss=went_back) or has_lost
+        unwritable = self._unwritable.get(comparison.export_after, set())
+        return history.track_unexportable(unwritable, is_loss=went_back) or has_lost
 
     def load(self, reference: int) -> QueuePart:
         """Return an exported line."""
         number, offset = divmod(reference, _FILE_UNIT)
-        if self._reading is None or self._reading_number != number:
+        if self._open_file is None or self._open_file_number != number:
             self.close()  # one at a time: there may be thousands of queues
-            self._reading = self._path(number).open("rb")
-            self._reading_number = number
-        self._reading.seek(offset)
-        line = export_format.decode(self._reading.readline(), self._reading.name)
+            self._open_file = self._get_export_path(number).open("rb")
+            self._open_file_number = number
+        self._open_file.seek(offset)
+        line = export_format.decode(self._open_file.readline(), self._open_file.name)
         assert isinstance(line, QueuePart)  # noqa: S101  `restore_file.lines` has yielded it
         return line
 
     def close(self) -> None:
         """Close the file that `load` has opened."""
-        if self._reading:
-            self._reading.close()
+        if self._open_file:
+            self._open_file.close()
 
     def _add_bases(self, bases: Iterable[bytes]) -> None:
         self._bases.update(bases)
         self._detector = Detector(self._bases)
 
-    def _history(self, db: int, base: bytes) -> History | None:
+    def _get_history(self, db: int, base: bytes) -> History | None:
         queue = at_base(base, db or None, any_bytes=True)
         if queue is None or base not in self._bases or not self._scope.covers(db, queue.base_bytes):
             return None
@@ -247,9 +265,9 @@ class Replay:
             self.histories[queue] = History(undo_removals=self._undo_removals)
         return self.histories[queue]
 
-    def _queues(self, link: Link, *, finds_more: bool) -> list[Queue]:
+    def _find_queues(self, link: Link, *, discover_queues: bool) -> list[Queue]:
         """Return the tracked queues that exist on a server."""
-        if finds_more:
+        if discover_queues:
             self._add_bases(queue.base_bytes for queue in every_queue(link))
         existing: list[Queue] = []
         for db in _databases(link):
@@ -261,13 +279,13 @@ class Replay:
                 existing += (snapshot.queue for snapshot in queues.look(link, in_scope))
         return existing
 
-    def _begin(self, position: AtOffset, *, finds_more: bool) -> None:
+    def _reset_histories(self, position: AtOffset, *, discover_queues: bool) -> None:
         """Reset every queue's history to its state at the given position."""
-        with self._scratch(position) as link:
-            existing = self._queues(link, finds_more=finds_more)
+        with self._start_temp_server(position) as link:
+            existing = self._find_queues(link, discover_queues=discover_queues)
             for queue in self.histories.keys() - existing:
-                self.histories[queue].begin(())
-                self.histories[queue].keep_unwritable((), is_loss=False)
+                self.histories[queue].load_export(())
+                self.histories[queue].track_unexportable((), is_loss=False)
             for queue in existing:
                 self._load(link, queue)
 
@@ -275,8 +293,8 @@ class Replay:
         """Start a queue's history from a server, and return the number of its export."""
         history = self.histories.setdefault(queue, History(undo_removals=self._undo_removals))
         number = self._export(link, queue)
-        history.begin(self._lines(number))
-        history.keep_unwritable(self._unwritable[number], is_loss=False)
+        history.load_export(self._iter_lines(number))
+        history.track_unexportable(self._unwritable[number], is_loss=False)
         # If the restore needs the BullMQ version and it is unknown, the restore reports that.
         with keyspace.selected(link, queue.db), suppress(UsageError):
             history.major = releases.release_of(link, queue) or history.major
@@ -284,18 +302,18 @@ class Replay:
 
     def _export(self, link: Link, queue: Queue) -> int:
         """Export a queue, and return the number of the file."""
-        self._exports += 1
-        path = self._path(self._exports)
+        self._export_count += 1
+        path = self._get_export_path(self._export_count)
         exported = export_run.export(link, path, [replace(queue, db=queue.db or 0)])
-        self._unwritable[self._exports] = set().union(*exported.tally.unwritable.values())
-        return self._exports
+        self._unwritable[self._export_count] = set().union(*exported.tally.unwritable.values())
+        return self._export_count
 
-    def _lines(self, number: int | None) -> Iterator[tuple[int, QueuePart]]:
+    def _iter_lines(self, number: int | None) -> Iterator[tuple[int, QueuePart]]:
         if number is not None:
-            for offset, line in restore_file.lines(self._path(number)):
+            for offset, line in restore_file.lines(self._get_export_path(number)):
                 yield number * _FILE_UNIT + offset, line
 
-    def _path(self, number: int) -> Path:
+    def _get_export_path(self, number: int) -> Path:
         return self._folder / f"{number}.jsonl"
 
 
@@ -309,16 +327,16 @@ def every_queue(link: Link) -> list[Queue]:
 def _databases(link: Link) -> list[int]:
     """Return the databases with keys, without those that `restore --replace` has staged."""
     staging = staging_databases(link)
-    with_keys = (link.db if db is None else db for db in keyspace.databases(link))
-    return [db for db in with_keys if db not in staging]
+    nonempty_dbs = (link.db if db is None else db for db in keyspace.databases(link))
+    return [db for db in nonempty_dbs if db not in staging]
 
 
-def _is_part(deletion: Deletion, unit: Unit, accidents: Sequence[Event]) -> bool:
+def _is_part(deletion: Deletion, unit: Unit, bulk_deletions: Sequence[Event]) -> bool:
     """Return whether a deletion is a single-job removal or belongs to a selected event."""
     return deletion.kind == "remove" or any(
-        (accident.db, accident.base) == (deletion.db, deletion.base)
-        and accident.offset <= unit.offset <= accident.end
-        for accident in accidents
+        (event.db, event.base) == (deletion.db, deletion.base)
+        and event.offset <= unit.offset <= event.end
+        for event in bulk_deletions
     )
 
 
@@ -332,10 +350,12 @@ def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
     with keyspace.selected(link, queue.db or 0):
         if events.holds(link, queue, last):
             return False
-        now = live.progress(link, queue)
-    is_emptied = now.last_event and not now.first_event  # as by trimEvents(0)
-    is_passed_over = last and not is_emptied and event_order(now.first_event) <= event_order(last)
-    return True if is_passed_over or retention.was_deleted(before, now) else None
+        current = live.progress(link, queue)
+    is_emptied = current.last_event and not current.first_event  # as by trimEvents(0)
+    is_event_missing = (
+        last and not is_emptied and event_order(current.first_event) <= event_order(last)
+    )
+    return True if is_event_missing or retention.was_deleted(before, current) else None
 
 
 def _is_untraced(link: Link, queue: Queue, before: Progress) -> bool:
@@ -343,9 +363,9 @@ def _is_untraced(link: Link, queue: Queue, before: Progress) -> bool:
     if not before.last_event:
         return True
     with keyspace.selected(link, queue.db or 0):
-        now = live.progress(link, queue)
-    is_trimmed = now.events_added is not None and not now.is_untrimmed
-    return is_trimmed and event_order(now.first_event) > event_order(before.last_event)
+        current = live.progress(link, queue)
+    is_trimmed = current.events_added is not None and not current.is_untrimmed
+    return is_trimmed and event_order(current.first_event) > event_order(before.last_event)
 
 
 def _has_marks(link: Link, queue: Queue) -> bool:
@@ -357,12 +377,16 @@ def _done_since(link: Link, queue: Queue, before: Progress) -> Collection[bytes]
     """Return the ids of the jobs that ended since `before`, or that a rollback holds back."""
     last = before.last_event
     with keyspace.selected(link, queue.db or 0):
-        now = live.progress(link, queue)
+        current = live.progress(link, queue)
         # With incomplete events, a new job with a reused ID could be mistaken for the lost job.
-        if not (last and now.first_event) or event_order(now.first_event) > event_order(last):
+        if not (last and current.first_event) or event_order(current.first_event) > event_order(
+            last
+        ):
             return ()
-        done = ended(events.read(link, queue, last, now.last_event))
+        done = ended(events.read(link, queue, last, current.last_event))
         if events.holds(link, queue, last):
             return done
-        earlier = events.read(link, queue, "", last)
-        return done.union(filter(None, (rollbacks.get_held_job(event.fields) for event in earlier)))
+        earlier_events = events.read(link, queue, "", last)
+        return done.union(
+            filter(None, (rollbacks.get_held_job(event.fields) for event in earlier_events))
+        )

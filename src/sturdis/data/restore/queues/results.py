@@ -58,20 +58,20 @@ class Results:
 
     def _apply(self, unit: Unit) -> None:
         # Events come first: the script that completes a job may also delete it.
-        for db, name, words in unit.writes:
-            if name == b"XADD" and words[1].endswith(_EVENTS) and b"event" in words:
-                self._apply_event(db, words)
-        for db, name, words in unit.writes:
+        for db, name, args in unit.writes:
+            if name == b"XADD" and args[1].endswith(_EVENTS) and b"event" in args:
+                self._apply_event(db, args)
+        for db, name, args in unit.writes:
             if name in DELETES:
-                self._deleted |= self._awaited & {(db, key) for key in words[1:]}
-            elif name in (b"HSET", b"HMSET") and b"timestamp" in words[2::2]:
-                self._deleted.discard((db, words[1]))
+                self._deleted |= self._awaited & {(db, key) for key in args[1:]}
+            elif name in (b"HSET", b"HMSET") and b"timestamp" in args[2::2]:
+                self._deleted.discard((db, args[1]))
 
-    def _apply_event(self, db: int, words: Sequence[bytes]) -> None:
-        start = words.index(b"event")
-        fields = dict(zip(words[start::2], words[start + 1 :: 2], strict=False))
+    def _apply_event(self, db: int, args: Sequence[bytes]) -> None:
+        start = args.index(b"event")
+        fields = dict(zip(args[start::2], args[start + 1 :: 2], strict=False))
         job = fields.get(b"jobId", b"")
-        child = db, words[1].removesuffix(_EVENTS) + b":" + job
+        child = db, args[1].removesuffix(_EVENTS) + b":" + job
         if child not in self._awaited:
             return
         if fields[b"event"] == b"completed" and child not in self._deleted:

@@ -67,7 +67,9 @@ def note_restored(link: Link, outcomes: Sequence[Outcome]) -> None:
     """Record the restored files in each queue, so that they are not offered again."""
     with Masters(link) as masters:
         for outcome in outcomes:
-            with keyspace.selected(master := masters.link_of(outcome.queue), outcome.queue.db):
+            with keyspace.selected(
+                master := masters.get_connection(outcome.queue), outcome.queue.db
+            ):
                 for file in outcome.files:
                     history.note_file(master, outcome.queue, file)
 

@@ -55,7 +55,7 @@ class Candidate(Struct, frozen=True):
         return self.kind not in ("", "remove")
 
     @property
-    def is_unsettled(self) -> bool:
+    def may_need_restore(self) -> bool:
         """Whether this may still need restoring. Restores of a clean are not always recorded."""
         return self.is_open or self.kind == "clean"
 
@@ -89,56 +89,56 @@ def all_after(
         is_export: Whether `time_ms` exactly matches an export.
         names_queues: Whether the user specified the queues.
     """
-    listed = (accident for accident in accidents if accident.is_deletion or accident.is_quiet)
-    named = next((accident for accident in listed if accident.time_ms == time_ms), None)
-    if named or is_export:  # match by identifying timestamp, since detection came much later
-        later = [accident for accident in accidents if accident.time_ms >= time_ms]
+    reported = (deletion for deletion in accidents if deletion.is_deletion or deletion.is_quiet)
+    requested = next((deletion for deletion in reported if deletion.time_ms == time_ms), None)
+    if requested or is_export:  # match by identifying timestamp, since detection came much later
+        later = [deletion for deletion in accidents if deletion.time_ms >= time_ms]
     else:
-        later = [accident for accident in accidents if accident.noticed_ms > time_ms]
+        later = [deletion for deletion in accidents if deletion.noticed_ms > time_ms]
     # Skip acknowledged losses, unless there is nothing else to restore.
-    chosen = [accident for accident in later if accident is named or not accident.is_accepted]
+    chosen = [deletion for deletion in later if deletion is requested or not deletion.is_accepted]
     chosen = chosen or later
-    has_certain = any(accident.is_certain for accident in chosen)
-    if names_queues and not (named or has_certain):  # fall back to unexplained losses
-        named = next((accident for accident in chosen if not accident.kind), None)
-    return Selection(chosen, named)
+    has_certain = any(deletion.is_certain for deletion in chosen)
+    if names_queues and not (requested or has_certain):  # fall back to unexplained losses
+        requested = next((deletion for deletion in chosen if not deletion.kind), None)
+    return Selection(chosen, requested)
 
 
 def only_first(later: Selection, recent: Sequence[Candidate]) -> Selection:
     """Narrow a selection to one deletion, and list other unresolved losses separately."""
-    certain = [accident for accident in later.chosen if accident.is_certain]
+    certain = [deletion for deletion in later.chosen if deletion.is_certain]
     first = later.named or next(iter(certain), None)
     if first is None:
         return later
-    left = {accident.time_ms: accident for accident in recent if accident.is_open}
-    left |= {accident.time_ms: accident for accident in certain if accident.is_unsettled}
-    left.pop(first.time_ms, None)
-    before = [accident for accident in later.chosen if accident.base_ms <= first.base_ms]
+    remaining = {deletion.time_ms: deletion for deletion in recent if deletion.is_open}
+    remaining |= {deletion.time_ms: deletion for deletion in certain if deletion.may_need_restore}
+    remaining.pop(first.time_ms, None)
+    before = [deletion for deletion in later.chosen if deletion.base_ms <= first.base_ms]
     return Selection(
-        _with_doubtful(first, before), later.named, [*map(left.__getitem__, sorted(left))]
+        _with_doubtful(first, before), later.named, [*map(remaining.__getitem__, sorted(remaining))]
     )
 
 
 def fitting(accidents: Sequence[Candidate], kind: str) -> list[Candidate]:
     """Return the deletions that best match `kind`, or the most severe if it is empty."""
-    ranks = [(_rank(accident, kind), accident) for accident in accidents]
-    ranked = [((accident.is_accepted, rank), accident) for rank, accident in ranks if rank]
-    best = min((rank for rank, _accident in ranked), default=None)
-    return [accident for rank, accident in ranked if rank == best]
+    ranks = [(_rank(deletion, kind), deletion) for deletion in accidents]
+    ranked = [((deletion.is_accepted, rank), deletion) for rank, deletion in ranks if rank]
+    best = min((rank for rank, _deletion in ranked), default=None)
+    return [deletion for rank, deletion in ranked if rank == best]
 
 
-def _rank(accident: Candidate, kind: str) -> int:
+def _rank(deletion: Candidate, kind: str) -> int:
     """Rank how well a deletion matches `kind`, where 1 is best and 0 is no match."""
     if kind:
         matching, similar = _FITTING[kind]
-        if accident.kind in matching:
-            return 1 if accident.is_deletion else 2
-        return 3 if accident.kind in similar else 0
-    if accident.is_major or accident.kind == DELETION:
+        if deletion.kind in matching:
+            return 1 if deletion.is_deletion else 2
+        return 3 if deletion.kind in similar else 0
+    if deletion.is_major or deletion.kind == DELETION:
         return 1
-    if accident.is_deletion:
+    if deletion.is_deletion:
         return 2
-    return 3 if accident.unfinished and accident.kind != "remove" else 4
+    return 3 if deletion.unfinished and deletion.kind != "remove" else 4
 
 
 def single(accidents: Sequence[Candidate], kind: str, *, names_queues: bool) -> Selection | None:
@@ -152,28 +152,30 @@ def single(accidents: Sequence[Candidate], kind: str, *, names_queues: bool) -> 
     matches = fitting(accidents, kind)
     if not matches:
         return None
-    unsettled = [accident for accident in matches if accident.is_unsettled]
+    unresolved = [deletion for deletion in matches if deletion.may_need_restore]
     if kind == "flush" or not (kind or names_queues):
         chosen = matches[-1]  # even if already restored, so that reruns are idempotent
-    elif len(unsettled) > 1:
-        raise _several_fit(unsettled)
+    elif len(unresolved) > 1:
+        raise _several_fit(unresolved)
     else:
-        chosen = (unsettled or matches)[-1]
-    beside = [accident for accident in accidents if accident.base_ms == chosen.base_ms]
-    losses = (accident for accident in accidents if accident.is_open and accident.is_certain)
-    left = [accident for accident in losses if accident is not chosen]
-    return Selection(_with_doubtful(chosen, beside), chosen if names_queues or kind else None, left)
+        chosen = (unresolved or matches)[-1]
+    nearby = [deletion for deletion in accidents if deletion.base_ms == chosen.base_ms]
+    losses = (deletion for deletion in accidents if deletion.is_open and deletion.is_certain)
+    remaining = [deletion for deletion in losses if deletion is not chosen]
+    return Selection(
+        _with_doubtful(chosen, nearby), chosen if names_queues or kind else None, remaining
+    )
 
 
 def _with_doubtful(chosen: Candidate, nearby: Sequence[Candidate]) -> list[Candidate]:
     """Add nearby removals and unexplained losses, so that the plan can count them."""
-    doubtful = (accident for accident in nearby if not accident.is_certain)
-    return [chosen, *(accident for accident in doubtful if accident is not chosen)]
+    uncertain = (deletion for deletion in nearby if not deletion.is_certain)
+    return [chosen, *(deletion for deletion in uncertain if deletion is not chosen)]
 
 
 def _several_fit(candidates: Sequence[Candidate]) -> ArchiveError:
-    newest_first = sorted(candidates, key=lambda accident: -accident.time_ms)
-    points = [*dict.fromkeys(shown_time(accident.time_ms) for accident in newest_first)]
+    newest_first = sorted(candidates, key=lambda deletion: -deletion.time_ms)
+    points = [*dict.fromkeys(shown_time(deletion.time_ms) for deletion in newest_first)]
     options = "".join(f"\n  --to {point} --only" for point in points[:SHOWN])
     return ArchiveError(
         "archive.moment",

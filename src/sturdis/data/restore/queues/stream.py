@@ -82,21 +82,21 @@ class _Span(Struct, frozen=True):
 
     def read(self, store: Store, tell: Tell, doing: str) -> Iterator[Segment]:
         """Yield the segments in this span, verifying that each follows the previous one."""
-        stored = self.chain.segments
-        passed = sum(
+        all_objects = self.chain.segments
+        skipped_count = sum(
             entry.place.offset <= self.offset or entry.place.time_ms <= self.time_ms
-            for entry in stored
+            for entry in all_objects
         )
-        objects = stored[max(0, passed - 1) :]
+        objects = all_objects[max(0, skipped_count - 1) :]
         unchecked = segments.read_segments(store, self.chain, objects)
         previous = None
         for segment in points.with_progress(
             unchecked, sum(entry.count for entry in objects), tell, doing
         ):
             if previous:
-                link = layout.Link(previous.head.end, previous.sha256)
+                conn = layout.Link(previous.head.end, previous.sha256)
                 layout.require_successor(
-                    self.chain.name, segment.head, previous.head.number + 1, link
+                    self.chain.name, segment.head, previous.head.number + 1, conn
                 )
             if segment.head.end > self.offset and segment.head.time_ms > self.time_ms:
                 yield segment
@@ -118,17 +118,17 @@ class Search:
     def __init__(
         self, request: UndoRequest, folder: Path, tell: Tell, scratch: Scratch | None = None
     ) -> None:
-        self._request, self._tell, self._store = request, tell, open_store(request.store)
+        self._request, self._on_progress, self._store = request, tell, open_store(request.store)
         self._chains = segments.chains(self._store)
         self._spans = _spans(self._store, self._chains, request.since)
         scratch = scratch or local_scratch(request.store, request.server, tell)
         self._scope = Scope(request.queues, request.db)
         self.replay = Replay(self._scope, scratch, folder, undo_removals=request.policy.removed)
         self.gaps = points.gaps_between(self._store, [span.chain for span in self._spans])
-        self._undone: list[Event] = []
-        self._not_undone: list[Event] = []
+        self._selected_events: list[Event] = []
+        self._skipped_events: list[Event] = []
 
-    def follow(
+    def find_losses(
         self, live: Link | None = None, *, positions: Collection[str] | None = None
     ) -> list[LostJobs]:
         """Return the losses of each queue.
@@ -139,23 +139,23 @@ class Search:
         """
         for before, span in zip([None, *self._spans], self._spans, strict=False):
             if before:
-                self._cross(before.chain, span.chain)
+                self._detect_gap_loss(before.chain, span.chain)
             if positions is None:
-                events = self._choose(self._events(span), span.chain)
+                events = self._select_events(self._scan_events(span), span.chain)
             else:
-                candidates = self._events(span) if positions else ()
-                named = (event for event in candidates if event.position in positions)
-                events = self._choose(named, span.chain)
-            if any(history.has_lost for history in self.replay.histories.values()):
-                followed = span  # replay it all, as lost jobs may have been restored
+                candidates = self._scan_events(span) if positions else ()
+                requested_events = (event for event in candidates if event.position in positions)
+                events = self._select_events(requested_events, span.chain)
+            if any(history.has_losses for history in self.replay.histories.values()):
+                replay_span = span  # replay it all, as lost jobs may have been restored
             elif events:
-                followed = _Span(span.chain, min(event.offset for event in events))
+                replay_span = _Span(span.chain, min(event.offset for event in events))
             else:
                 continue
-            read = followed.read(self._store, self._tell, "following the jobs")
-            self.replay.follow(read, followed.offset, events)
-        if live and self._cross(self._spans[-1].chain, live):
-            self.gaps.append(plan.Gap(self._undone[-1].time_ms, clock.now_ms(), None))
+            segment_iter = replay_span.read(self._store, self._on_progress, "following the jobs")
+            self.replay.replay_segments(segment_iter, replay_span.offset, events)
+        if live and self._detect_gap_loss(self._spans[-1].chain, live):
+            self.gaps.append(plan.Gap(self._selected_events[-1].time_ms, clock.now_ms(), None))
         return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
 
     def write(
@@ -166,25 +166,25 @@ class Search:
         target: Link | None = None,
     ) -> None:
         """Write the restorable jobs to a new export file. `advice` is shown if writing fails."""
-        earlier = (
+        earlier_renames = (
             Conflict(queue, to_text(loss.job.id), to_text(loss.new_id), loss.job.state)
             for queue, history in self.replay.histories.items()
             for loss in history.losses
             if loss.new_id and loss.fate == "back"
         )
         renames, name = (
-            Renames({conflict.key: conflict for conflict in earlier}),
-            _file_name(self._undone),
+            Renames({conflict.key: conflict for conflict in earlier_renames}),
+            _file_name(self._selected_events),
         )
         for jobs in lost:
             jobs.outcome.added_again = [
                 (to_text(loss.job.id), to_text(loss.job.timestamp), name) for loss in jobs.reused
             ]
         with closing(self.replay), ExportFile(path, Source(), name, advice) as file:
-            results = self._results_of_children(lost)
+            results = self._collect_child_results(lost)
             for jobs in (jobs for jobs in lost if not jobs.is_empty):
-                lines = (results.add_to(line) for line in jobs.lines(self.replay.load, name))
-                if target and (first := self._first()):
+                lines = (results.add_to(line) for line in jobs.iter_lines(self.replay.load, name))
+                if target and (first := self._get_first_deletion()):
                     lines = (
                         pauses.enforce_lost_pause(target, jobs.queue, line, first.time_ms)
                         if isinstance(line, QueueLine)
@@ -194,25 +194,25 @@ class Search:
                 file.write(_relinked(line, renames) for line in lines)
             file.finish()
 
-    def _results_of_children(self, lost: Sequence[LostJobs]) -> Results:
+    def _collect_child_results(self, lost: Sequence[LostJobs]) -> Results:
         """Find the children that survived their parents, and have completed since."""
         awaited: set[tuple[int, bytes]] = set()
         restored: set[tuple[int, bytes]] = set()
         for jobs in lost:
             db = jobs.queue.db or 0
-            children = jobs.awaited_children(self.replay.load)
+            children = jobs.iter_pending_children(self.replay.load)
             awaited.update((db, to_bytes(child)) for child in children)
             restored.update((db, jobs.queue.key(loss.job.id)) for loss in jobs.restored)
         results = Results(awaited - restored)
         for span in self._spans if results.is_waiting else ():
-            for segment in span.read(self._store, self._tell, "following the children"):
+            for segment in span.read(self._store, self._on_progress, "following the children"):
                 results.read(segment)
         return results
 
     def found(self, lost: Sequence[LostJobs]) -> Found:
         """Summarize the search and its losses."""
         since = self._request.since
-        is_typed = self._request.eviction is None
+        is_user_time = self._request.eviction is None
         return Found(
             outcomes=[
                 jobs.outcome
@@ -222,75 +222,87 @@ class Search:
                 or jobs.outcome.removed_schedulers
                 or jobs.outcome.unwritable
             ],
-            others=[*map(OtherAccident.of, self._not_undone)],
-            since_ms=since.time_ms if isinstance(since, AtTime) and is_typed else None,
+            others=[*map(OtherAccident.from_event, self._skipped_events)],
+            since_ms=since.time_ms if isinstance(since, AtTime) and is_user_time else None,
             start_ms=min(chain.snapshots[0].time_ms for chain in self._chains if chain.snapshots),
             end_ms=segments.end_place(self._store, self._spans[-1].chain).time_ms,
-            events=self._undone,
+            events=self._selected_events,
             gaps=self.gaps,
         )
 
-    def _cross(self, before: Chain, after: Chain | Link) -> bool:
+    def _detect_gap_loss(self, before: Chain, after: Chain | Link) -> bool:
         """Return whether the server lost anything in the gap after a chain."""
-        if self._request.eviction or (self._request.only and self._first()):
+        if self._request.eviction or (self._request.only and self._get_first_deletion()):
             return False
-        restart = Restart.after(self._store, before)
+        restart = Restart.from_chain_end(self._store, before)
         end = AtOffset(restart.offset, restart.history)
         start: AtOffset | Link
         went_back_whole = self._request.started_empty
-        hit: set[Queue] = set()
+        affected: set[Queue] = set()
         if isinstance(after, Chain):
             start = _start_of(self._store, after)
             until_ms = after.snapshots[0].time_ms
-            for loss in self._certain_restarts:
+            for loss in self._confirmed_restart_losses:
                 if loss.chain == before.name:
-                    hit.update(lost.queue for lost in loss.queues)
+                    affected.update(lost.queue for lost in loss.queues)
                     went_back_whole |= bool(loss.came_back)
         else:
             start = after
             until_ms = clock.now_ms()
             with suppress(unrecorded.ComparisonError):  # the replay reports what is unreadable
                 deleted = unrecorded.find_lost_queues(self._store, before, after)
-                hit.update(lost.queue for _cause, lost in deleted)
+                affected.update(lost.queue for _cause, lost in deleted)
         period_ms = range(restart.time_ms, until_ms)
-        if not self.replay.cross(end, start, period_ms, hit, went_back_whole=went_back_whole):
+        if not self.replay.compare_across_gap(
+            end, start, period_ms, affected, went_back_whole=went_back_whole
+        ):
             return False
-        self._undone.append(restart)
+        self._selected_events.append(restart)
         return True
 
     @cached_property
-    def _certain_restarts(self) -> list[losses.Loss]:
+    def _confirmed_restart_losses(self) -> list[losses.Loss]:
         """Unresolved losses that are known to have occurred during a backup gap."""
         open_losses = shrinkage.reviewed(self._store).losses
         return [loss for loss in open_losses if loss.cause == "restart" and not loss.unknown]
 
-    def _events(self, span: _Span) -> Iterator[Event]:
-        read = span.read(self._store, self._tell, "searching the archive")
+    def _scan_events(self, span: _Span) -> Iterator[Event]:
+        segment_iter = span.read(self._store, self._on_progress, "searching the archive")
         bases = [queue.base_bytes for queue in self._request.queues]
-        traces = (trace for trace in scan(read, Detector(bases)) if trace.offset >= span.offset)
-        events = grouped(Index(self._store).counted(span.chain, traces, ("del",)))
+        traces = (
+            trace for trace in scan(segment_iter, Detector(bases)) if trace.offset >= span.offset
+        )
+        events = grouped(Index(self._store).add_job_counts(span.chain, traces, ("del",)))
         return (event for event in events if self._scope.covers(event.db, event.base))
 
-    def _choose(self, events: Iterator[Event], chain: Chain) -> list[Event]:
+    def _select_events(self, events: Iterator[Event], chain: Chain) -> list[Event]:
         """Select and return the deletion events to restore."""
-        start = len(self._undone)
+        start = len(self._selected_events)
         if period := self._request.eviction:
             acknowledged = review.Acknowledged(self._store, chain.name)
-            self._undone += (
+            self._selected_events += (
                 event
                 for event in events
                 if event.kind == "remove"
-                or (event.kind == "del" and event.time_ms in period and not acknowledged.has(event))
+                or (
+                    event.kind == "del"
+                    and event.time_ms in period
+                    and not acknowledged.contains(event)
+                )
             )
-            return self._undone[start:]
+            return self._selected_events[start:]
         for event in events:
-            first = self._first() if self._request.only and event.kind != "remove" else None
+            first = (
+                self._get_first_deletion()
+                if self._request.only and event.kind != "remove"
+                else None
+            )
             is_undone = first is None or is_one_accident(first, event)
-            (self._undone if is_undone else self._not_undone).append(event)
-        return self._undone[start:]
+            (self._selected_events if is_undone else self._skipped_events).append(event)
+        return self._selected_events[start:]
 
-    def _first(self) -> Event | None:
-        return next((event for event in self._undone if event.kind != "remove"), None)
+    def _get_first_deletion(self) -> Event | None:
+        return next((event for event in self._selected_events if event.kind != "remove"), None)
 
 
 def find(
@@ -303,7 +315,7 @@ def find(
     """Write the jobs deleted after a point to a new export file. Raises as `Search` does."""
     with temporary_folder("undo") as folder:
         search = Search(request, folder, tell)
-        lost = search.follow(live)
+        lost = search.find_losses(live)
         search.write(lost, path, target=target)
     return search.found(lost)
 
@@ -322,23 +334,23 @@ def stored_queues(
         raise plan.no_snapshot()
     bases: set[bytes] = set()
 
-    def written() -> set[Queue]:
+    def get_seen_queues() -> set[Queue]:
         return {*filter(None, map(at_base, bases))}
 
     for chain in reversed(restorable):
-        read, total = (
+        segment_iter, total = (
             segments.read_intact(store, chain),
             sum(entry.count for entry in chain.segments),
         )
-        for segment in points.with_progress(read, total, tell, "looking for the queue"):
+        for segment in points.with_progress(segment_iter, total, tell, "looking for the queue"):
             ends = (match.start() for match in _QUEUE_KEY.finditer(segment.body))
             bases.update(segment.body[segment.body.rfind(b"\n", 0, end) + 1 : end] for end in ends)
             if all(queue.base_bytes in bases for queue in expected):
-                yield written()
+                yield get_seen_queues()
     for chain in reversed(restorable):
-        with scratch(_start_of(store, chain)) as link:
-            at_start = {*every_queue(link)}
-        yield written() | at_start
+        with scratch(_start_of(store, chain)) as conn:
+            initial_queues = {*every_queue(conn)}
+        yield get_seen_queues() | initial_queues
 
 
 def local_scratch(store: str, server: str | None, tell: Tell) -> Scratch:
@@ -346,9 +358,9 @@ def local_scratch(store: str, server: str | None, tell: Tell) -> Scratch:
 
     @contextmanager
     def scratch(position: AtOffset) -> Iterator[Link]:
-        restoring = run.Restoring(run.RestoreRequest(store, position, server), tell)
-        with run.as_it_was(restoring) as (_fetched, started):
-            yield started.link
+        restore = run.Restoring(run.RestoreRequest(store, position, server), tell)
+        with run.as_it_was(restore) as (_fetched, temp_server):
+            yield temp_server.link
 
     return scratch
 
@@ -363,8 +375,12 @@ def _spans(store: Store, chains: Sequence[Chain], since: AtTime | AtOffset) -> l
     if isinstance(since, AtOffset):
         first = _Span(points.choose(store, chains, since).chain, offset=since.offset)
     elif restorable:
-        begun = [chain for chain in restorable if chain.snapshots[0].time_ms <= since.time_ms]
-        first = _Span(begun[-1] if begun else restorable[0], time_ms=since.time_ms)
+        started_chains = [
+            chain for chain in restorable if chain.snapshots[0].time_ms <= since.time_ms
+        ]
+        first = _Span(
+            started_chains[-1] if started_chains else restorable[0], time_ms=since.time_ms
+        )
     else:
         raise plan.no_snapshot()
     return [first, *(_Span(chain) for chain in restorable if chain.name > first.chain.name)]

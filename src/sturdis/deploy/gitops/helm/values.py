@@ -45,8 +45,8 @@ def defaults(spec: Spec) -> overrides.Settings:
 
 def schema() -> Schema:
     """Return values.schema.json, which enforces config constraints and rejects unknown keys."""
-    whole = msgspec.json.schema(Spec)
-    root = _section_schema(_inlined(whole["$defs"]["Spec"], whole["$defs"]), "")
+    full_schema = msgspec.json.schema(Spec)
+    root = _section_schema(_inlined(full_schema["$defs"]["Spec"], full_schema["$defs"]), "")
     root["properties"] |= {
         "environment": {"type": ["string", "integer"], "description": "Environment of the spec."},
         "global": {"type": "object", "description": "Helm passes it to every subchart; unused."},
@@ -63,8 +63,8 @@ def _inlined(node: Any, definitions: Schema) -> Any:
         return node
     if "$ref" in node:
         return _inlined(definitions[node["$ref"].rpartition("/")[2]], definitions)
-    kept = (key for key in node if key not in {"default", "title", "required"})
-    return {key: _inlined(node[key], definitions) for key in kept}
+    keys = (key for key in node if key not in {"default", "title", "required"})
+    return {key: _inlined(node[key], definitions) for key in keys}
 
 
 def _section_schema(section: Schema, prefix: str) -> Schema:
@@ -81,9 +81,11 @@ def _section_schema(section: Schema, prefix: str) -> Schema:
 
 def _value_schema(key: str, schema: Schema) -> Schema:
     if key in NEVER_NULL and "anyOf" in schema:
-        (form,) = (branch for branch in schema.pop("anyOf") if branch != {"type": "null"})
-        return {**schema, **form}
+        (non_null_schema,) = (
+            branch for branch in schema.pop("anyOf") if branch != {"type": "null"}
+        )
+        return {**schema, **non_null_schema}
     if key == "pod.affinity":
-        known = {name: {"type": "object"} for name in rules.AFFINITIES}
-        return schema | {"properties": known, "additionalProperties": False}
+        properties = {name: {"type": "object"} for name in rules.AFFINITIES}
+        return schema | {"properties": properties, "additionalProperties": False}
     return schema

@@ -25,42 +25,46 @@ def merge(texts: Mapping[Variant, str], fill: Callable[[str], str]) -> Iterator[
         fill: Turns a line of text into template text, which must not end in white space.
     """
     all_variants = frozenset(texts)
-    for having, lines in itertools.groupby(_aligned(texts), key=lambda line: line[1]):
-        filled = [fill(text) for text, _having in lines]
-        if having == all_variants:
+    for matching, lines in itertools.groupby(_aligned(texts), key=lambda line: line[1]):
+        filled = [fill(text) for text, _matching in lines]
+        if matching == all_variants:
             yield from filled
         else:
-            yield from (f"{{{{- if {_condition(having, all_variants)} }}}}", *filled, "{{- end }}")
+            yield from (
+                f"{{{{- if {_condition(matching, all_variants)} }}}}",
+                *filled,
+                "{{- end }}",
+            )
 
 
 def _aligned(texts: Mapping[Variant, str]) -> list[Line]:
     """Return a common supersequence of the texts' lines."""
     merged: list[Line] = []
     for text in dict.fromkeys(texts.values()):
-        having = frozenset(variant for variant in texts if texts[variant] == text)
+        matching = frozenset(variant for variant in texts if texts[variant] == text)
         lines, before, merged = text.splitlines(), merged, []
-        matcher = difflib.SequenceMatcher(None, [line for line, _having in before], lines)
+        matcher = difflib.SequenceMatcher(None, [line for line, _matching in before], lines)
         for tag, start, end, new_start, new_end in matcher.get_opcodes():
             if tag == "equal":
-                merged += [(line, others | having) for line, others in before[start:end]]
+                merged += [(line, others | matching) for line, others in before[start:end]]
             else:
                 merged += [
                     *before[start:end],
-                    *((added, having) for added in lines[new_start:new_end]),
+                    *((added, matching) for added in lines[new_start:new_end]),
                 ]
     return merged
 
 
-def _condition(having: frozenset[Variant], all_variants: frozenset[Variant]) -> str:
-    """Return a Go template condition that is true for exactly the variants in `having`."""
+def _condition(matching: frozenset[Variant], all_variants: frozenset[Variant]) -> str:
+    """Return a Go template condition that is true for exactly the variants in `matching`."""
     relevant = [
         switch
         for switch in sorted({switch for variant in all_variants for switch in variant})
-        if any(variant ^ {switch} not in having for variant in having)
+        if any(variant ^ {switch} not in matching for variant in matching)
     ]
     terms = {
         _joined("and", [f".{name}" if name in variant else f"(not .{name})" for name in relevant])
-        for variant in having
+        for variant in matching
     }
     return _joined("or", sorted(terms))
 

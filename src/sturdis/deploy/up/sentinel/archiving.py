@@ -31,7 +31,7 @@ class GroupArchive:
     ) -> None:
         self._request, self._notify = request, notify
         self._folder = site.path / members.SERVERS[0]
-        self._running = ExitStack()
+        self._exit_stack = ExitStack()
         self._samples: Callable[[], list[Sample]] | None = None
         self.store = open_store(address)
         archives.recall(self._folder)  # refuses a newer record before a server starts
@@ -42,18 +42,18 @@ class GroupArchive:
         """Start the backup process if it is not already running."""
         if self._samples is not None:
             return
-        first = group.address(group.servers[0])
+        first = group.get_address(group.servers[0])
         running = archiving(
             self._request, self._folder, self.store, first, self._notify,
             program=group.program, find_server=ReplicaChoice(find_master),
             recorded_as=str(first.without_login()),
         )  # fmt: skip
-        self._samples = self._running.enter_context(running)
+        self._samples = self._exit_stack.enter_context(running)
 
-    def samples(self) -> list[Sample]:
+    def collect_metrics(self) -> list[Sample]:
         """Return the archive's metrics."""
         return [] if self._samples is None else self._samples()
 
     def close(self) -> None:
         """Flush received writes to the store, and stop the archiver."""
-        self._running.close()
+        self._exit_stack.close()

@@ -73,19 +73,23 @@ def elect(
         DataError: `data.undecided`.
         UsageError: The chosen server has nothing to start with.
     """
-    closed = [stored.closed_files(path / name) for name in members.SERVERS]
-    holdings = [stored.read(path / name) for name in members.SERVERS]
+    closed_files = [stored.closed_files(path / name) for name in members.SERVERS]
+    data_states = [stored.read(path / name) for name in members.SERVERS]
     for name, problem in unloadable.items():
         number = members.SERVERS.index(name)
-        holdings[number] = election.as_damaged(holdings[number], problem)
-    named = _named_master(path, parts)
-    source = election.elect(holdings, named) if promote is None else _chosen(promote, holdings)
+        data_states[number] = election.as_damaged(data_states[number], problem)
+    recorded_master = _named_master(path, parts)
+    source = (
+        election.elect(data_states, recorded_master)
+        if promote is None
+        else _chosen(promote, data_states)
+    )
     if source is None:
-        raise members.undecided(path, holdings)
+        raise members.undecided(path, data_states)
     runnable = [number for number, name in enumerate(members.SERVERS) if name not in absent]
     master = source if source in runnable else runnable[0]
-    is_replaced = named is not None and named != source
-    last_master = holdings[named or 0]
+    is_replaced = recorded_master is not None and recorded_master != source
+    last_master = data_states[recorded_master or 0]
     reasons = {
         "it was selected with --promote": promote is not None,
         f"{members.SERVERS[source]} cannot start, so its data was copied": master != source,
@@ -93,16 +97,20 @@ def elect(
             "no other server has data; any later writes that were stored only on the other servers "
             "are lost"
         ): is_replaced
-        and [holding.state for holding in holdings].count("empty") == len(holdings) - 1,
+        and [data_state.state for data_state in data_states].count("empty") == len(data_states) - 1,
         "the previous master contains data from a different deployment": is_replaced
-        and named in election.foreign(holdings),
+        and recorded_master in election.foreign(data_states),
         f"the previous master's data is {last_master.state}": is_replaced
         and last_master.state != "whole",
         "it has newer data than the previous master": is_replaced,
     }
-    surprise = next((reason for reason, applies in reasons.items() if applies), "")
+    change_reason = next((reason for reason, applies in reasons.items() if applies), "")
     return Outcome(
-        holdings, source, master, surprise, ElectedData(holdings[source], closed[source])
+        data_states,
+        source,
+        master,
+        change_reason,
+        ElectedData(data_states[source], closed_files[source]),
     )
 
 
@@ -120,12 +128,14 @@ def _chosen(name: str, holdings: Sequence[Holding]) -> int:
 
 def _named_master(path: Path, parts: Parts) -> int | None:
     """Return the master's index after the latest failover recorded in a sentinel.conf."""
-    known = []
+    recorded_masters = []
     for name in members.SENTINELS:
         with suppress(OSError):
             text = (path / name / layout.CONF).read_text(errors="replace")
-            known.append(sentinel_conf.known_master(text, parts.master_name))
-    members_named = [master for master in known if master and master.port in parts.servers]
+            recorded_masters.append(sentinel_conf.known_master(text, parts.master_name))
+    group_masters = [
+        master for master in recorded_masters if master and master.port in parts.servers
+    ]
     return election.named_master(
-        [(master.epoch, parts.servers.index(master.port)) for master in members_named]
+        [(master.epoch, parts.servers.index(master.port)) for master in group_masters]
     )

@@ -24,7 +24,7 @@ def choose(found: Sequence[Evidence], known: int | None) -> int:
         found: What each server has.
         known: The last master, by the sentinels' records; None: they have none.
     """
-    full = [position for position, evidence in enumerate(found) if not evidence.is_empty]
-    if known in full or not full:
+    non_empty = [index for index, evidence in enumerate(found) if not evidence.is_empty]
+    if known in non_empty or not non_empty:
         return known or 0
-    return max(full, key=lambda position: found[position].written)
+    return max(non_empty, key=lambda index: found[index].written)

@@ -63,7 +63,7 @@ class Group:
     """Maximum time in seconds that a script may keep the master busy."""
     elected_for: ElectedData | None = None
 
-    def address(self, member: Member) -> Address:
+    def get_address(self, member: Member) -> Address:
         """Return a member's address, including the password."""
         return Address(member.at.host, member.at.port, password=self.password)
 
@@ -94,8 +94,8 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
     """
     site = site or Site(folder_of(request, stack), locks=stack)
     default_port = 0 if request.ephemeral else REDIS_PORT
-    wanted = default_port if request.port is None else request.port
-    parts = layout.open_parts(site.path, request.spec.name, wanted)
+    requested_port = default_port if request.port is None else request.port
+    parts = layout.open_parts(site.path, request.spec.name, requested_port)
     password = layout.open_password(site.path, request.password)
     folders, errors = _open_members(site, parts)
     for name, error in errors.items():
@@ -114,8 +114,10 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
     stack.callback(links.close)
     watch = MasterWatch(Address(LOOPBACK, parts.servers[outcome.master], password=password))
     factory = _MemberFactory(request, site, parts, password, links, watch, offer, errors)
-    servers = factory.servers(folders, outcome)
-    sentinels = [factory.sentinel(folders[name]) for name in members.SENTINELS if name in folders]
+    servers = factory.create_servers(folders, outcome)
+    sentinels = [
+        factory.create_sentinel(folders[name]) for name in members.SENTINELS if name in folders
+    ]
     master = next(member for member in servers if member.at.port == watch.master.port)
     return Group(
         servers, sentinels, master, addresses, links, password, site.path / layout.PASSWORD,
@@ -163,10 +165,14 @@ def _open_members(
 
 def _choose_server(request: UpRequest, folders: Mapping[str, DataFolder], source: str) -> Offer:
     """Return the binary that wrote the data of `source`, falling back to another server's."""
-    opened = [folders[name] for name in (source, *members.SERVERS) if name in folders]
-    known = (folder for folder in opened if not folder.fresh and folder.record() is not None)
-    offer = deployment.choose_server(request, next(known, opened[0]))
-    for folder in opened:  # Check that this binary can read each folder's data.
+    open_folders = [folders[name] for name in (source, *members.SERVERS) if name in folders]
+    folders_with_data = (
+        folder
+        for folder in open_folders
+        if not folder.is_fresh and folder.load_record() is not None
+    )
+    offer = deployment.choose_server(request, next(folders_with_data, open_folders[0]))
+    for folder in open_folders:  # Check that this binary can read each folder's data.
         deployment.choose_server(replace(request, server=offer.server.path), folder)
     return offer
 
@@ -186,8 +192,8 @@ def _opened(path: Path, stack: ExitStack) -> DataFolder:
 
 def _terminate(process: Adopted) -> None:
     """Stop a process, repeating SIGTERM: a replica ignores it while writing its first AOF."""
-    until = time.monotonic() + liveness.STOP_SECONDS
-    while time.monotonic() < until:
+    deadline = time.monotonic() + liveness.STOP_SECONDS
+    while time.monotonic() < deadline:
         process.terminate()
         with suppress(subprocess.TimeoutExpired):
             process.wait(ASKED_EVERY)
@@ -210,14 +216,14 @@ class _MemberFactory:
     troubles: Mapping[str, SturdisError]
     stopping: threading.Event = field(default_factory=threading.Event)
 
-    def servers(self, folders: Mapping[str, DataFolder], outcome: Outcome) -> list[Member]:
+    def create_servers(self, folders: Mapping[str, DataFolder], outcome: Outcome) -> list[Member]:
         """Return the servers, after backing up any data that the master may lack."""
         servers = []
         for number, name in enumerate(members.SERVERS):
             if name not in folders:
                 continue
-            server = self._replicated(folders[name], self.parts.servers[number])
-            servers.append(self._server(server))
+            server = self._make_replicated_server(folders[name], self.parts.servers[number])
+            servers.append(self._create_server_member(server))
             try:
                 if name not in self.troubles:  # Otherwise it rejoins once it can run.
                     self._configure(server, number, outcome)
@@ -229,16 +235,16 @@ class _MemberFactory:
     def _configure(self, server: ReplicatedServer, number: int, outcome: Outcome) -> None:
         is_master = number == outcome.master
         if not outcome.covers(number):
-            server.keep(outcome.holdings[number])
+            server.back_up_data(outcome.holdings[number])
         if is_master and number != outcome.source:
             with data_folder.refusing(server.folder.path):
                 source = layout.server_folder(self.site.path, outcome.source)
                 kept.copy_data(source, server.folder.path)
-        server.copy_from(None if is_master else (LOOPBACK, self.watch.master.port))
+        server.configure_replication(None if is_master else (LOOPBACK, self.watch.master.port))
         deployment.remember(server.folder, self.offer)
         server.elected.set()
 
-    def _replicated(self, folder: DataFolder, port: int) -> ReplicatedServer:
+    def _make_replicated_server(self, folder: DataFolder, port: int) -> ReplicatedServer:
         archived = self.request.archive is not None
         setup = ServerSetup(str(folder.path), LOOPBACK, port, self.password, archived=archived)
         return ReplicatedServer(
@@ -246,38 +252,44 @@ class _MemberFactory:
             self.watch, lambda copy: self.site.notify(OfMember(folder.path.name, copy)),
         )  # fmt: skip
 
-    def _server(self, server: ReplicatedServer) -> Member:
+    def _create_server_member(self, server: ReplicatedServer) -> Member:
         folder = server.folder
-        place = ProbeAddress(LOOPBACK, server.setup.port, folder.conf, self.password)
-        host = LocalHost(self.offer.server, folder, place, before_start=server.before_start)
+        probe_address = ProbeAddress(LOOPBACK, server.setup.port, folder.conf, self.password)
+        host = LocalHost(self.offer.server, folder, probe_address, before_start=server.before_start)
         limits = Limits(
             start=liveness.start_budget(specs.maxmemory(self.request.spec)),
             silent_probes=liveness.silent_probes(specs.longest_script(self.request.spec)),
         )
-        return self._member(folder, host, limits)
+        return self._create_member(folder, host, limits)
 
-    def sentinel(self, folder: DataFolder) -> Member:
+    def create_sentinel(self, folder: DataFolder) -> Member:
         folder = replace(folder, conf_name=layout.CONF)
-        me = self.parts.sentinels[members.SENTINELS.index(folder.path.name)]
+        identity = self.parts.sentinels[members.SENTINELS.index(folder.path.name)]
 
         def write_conf(life: int) -> None:
             # Without its config, a sentinel would listen on all interfaces with no password.
             if folder.recreate() or life == 1 or not self._is_intact(folder.conf):
                 deployment.remember(folder, self.offer)
-                folder.write_conf(sentinel_conf.sentinel_conf(self._setup(folder, me)))
+                folder.write_conf(
+                    sentinel_conf.sentinel_conf(self._build_sentinel_setup(folder, identity))
+                )
 
-        place = ProbeAddress(LOOPBACK, me.port, folder.conf, self.password)
+        probe_address = ProbeAddress(LOOPBACK, identity.port, folder.conf, self.password)
         host = LocalHost(
-            self.offer.server, folder, place, arguments=("--sentinel",), before_start=write_conf
+            self.offer.server,
+            folder,
+            probe_address,
+            arguments=("--sentinel",),
+            before_start=write_conf,
         )
-        return self._member(folder, host, Limits())
+        return self._create_member(folder, host, Limits())
 
     def _is_intact(self, conf: Path) -> bool:
         with suppress(OSError):
             return sentinel_conf.is_intact(conf.read_text(errors="replace"))
         return False
 
-    def _setup(self, folder: DataFolder, identity: Peer) -> SentinelSetup:
+    def _build_sentinel_setup(self, folder: DataFolder, identity: Peer) -> SentinelSetup:
         master = self.watch.master.port
         # Omit ports that a foreign process holds: Sentinel would make it a replica, or even the
         # master.
@@ -297,7 +309,7 @@ class _MemberFactory:
             longest_script=specs.longest_script(self.request.spec),
         )
 
-    def _member(self, folder: DataFolder, host: LocalHost, limits: Limits) -> Member:
+    def _create_member(self, folder: DataFolder, host: LocalHost, limits: Limits) -> Member:
         description = deployment.describe(self.request, folder, self.offer, host.place.port, 0)
         description = structs.replace(description, password_required=True)
         member = Member(folder.path.name, description, host, limits, self.site.events)

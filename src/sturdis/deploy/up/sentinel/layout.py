@@ -76,39 +76,41 @@ def open_parts(path: Path, name: str, port: int) -> Parts:
     """
     members = (server_folder(path, number) / data_folder.RECORD for number in range(SERVERS))
     data_folder.refuse_newer(path / RECORD, *members)
-    parts = files.read_value(path / RECORD, Parts)
-    if parts is not None:
-        return parts
+    group_layout = files.read_value(path / RECORD, Parts)
+    if group_layout is not None:
+        return group_layout
     with data_folder.refusing(path):
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         _require_new(path)
-        parts = _arranged(name, port)
-        beside = path / f"{RECORD}.new"
-        files.write_durably(beside, msgspec.json.format(msgspec.json.encode(parts)), private=True)
-        beside.replace(path / RECORD)
-    return parts
+        group_layout = _arranged(name, port)
+        temp_path = path / f"{RECORD}.new"
+        files.write_durably(
+            temp_path, msgspec.json.format(msgspec.json.encode(group_layout)), private=True
+        )
+        temp_path.replace(path / RECORD)
+    return group_layout
 
 
 def _require_new(path: Path) -> None:
     names = {item.name for item in path.iterdir() if not data_folder.is_of_the_system(item.name)}
     if names & {AOF_FOLDER, data_folder.RECORD}:
-        new = path.with_name(f"{path.name}-sentinel")
-        first = str(server_folder(new, 0))
-        copied = shell_command("cp", "-a", str(path), first)
+        new_path = path.with_name(f"{path.name}-sentinel")
+        first = str(server_folder(new_path, 0))
+        copy_command = shell_command("cp", "-a", str(path), first)
         raise SpecError(
             "spec.topology",
             f"{path} contains data from a single server",
             why="the config file sets topology: sentinel, which needs a separate directory for "
             "each server",
             do="copy the data to a new directory, and start from the copy:\n"
-            f"  mkdir {shell_command(str(new))} && {copied}\n"
-            f"  {PLAIN.sturdis('up', '--data', str(new))}",
+            f"  mkdir {shell_command(str(new_path))} && {copy_command}\n"
+            f"  {PLAIN.sturdis('up', '--data', str(new_path))}",
         )
     if sentinel_folder(path, 0).name in names:
-        new = path.with_name(f"{path.name}-new")
+        new_path = path.with_name(f"{path.name}-new")
         sources = (path / PASSWORD, *(server_folder(path, number) for number in range(SERVERS)))
-        copied = shell_command(
-            "cp", "-aH", *(str(source) for source in sources if source.exists()), str(new)
+        copy_command = shell_command(
+            "cp", "-aH", *(str(source) for source in sources if source.exists()), str(new_path)
         )
         raise DataError(
             "data.foreign",
@@ -116,10 +118,10 @@ def _require_new(path: Path) -> None:
             why="this file records the addresses of the servers and sentinels. The servers' data "
             "is still there",
             do="copy the data to a new directory:\n"
-            f"  mkdir -m 700 {shell_command(str(new))} && {copied}\n"
+            f"  mkdir -m 700 {shell_command(str(new_path))} && {copy_command}\n"
             "Then start from the copy, where FILE sets topology: sentinel. The newest data "
             "is used:\n"
-            f"  {data_folder.group_command(new)}",
+            f"  {data_folder.group_command(new_path)}",
         )
     expected = {RECORD, f"{RECORD}.new", PASSWORD}
     expected |= {server_folder(path, number).name for number in range(SERVERS)}
@@ -136,8 +138,8 @@ def _arranged(name: str, port: int) -> Parts:
     if port:
         server_ports = [port + number for number in range(SERVERS)]
         all_ports = [*server_ports, *(number + SENTINEL_PORTS for number in server_ports)]
-        for wanted in all_ports:
-            ports.claim(wanted, option="--port")
+        for requested_port in all_ports:
+            ports.claim(requested_port, option="--port")
     else:
         all_ports = sorted(ports.free_port() for _ in range(SERVERS + SENTINELS))
     peers = (Peer(number, secrets.token_hex(20)) for number in all_ports[SERVERS:])
@@ -172,18 +174,18 @@ def evidence(folder: Path) -> Evidence:
 
     Damaged data is treated as non-empty, so the damage is reported when the server starts.
     """
-    parts = folder / AOF_FOLDER
+    aof_dir = folder / AOF_FOLDER
     try:
-        parsed = manifest.parse((parts / guard.MANIFEST).read_bytes())
-        increments = [parts / os.fsdecode(entry.name) for entry in parsed.increments]
-        base = None if parsed.base is None else parts / os.fsdecode(parsed.base.name)
+        parsed = manifest.parse((aof_dir / guard.MANIFEST).read_bytes())
+        increments = [aof_dir / os.fsdecode(entry.name) for entry in parsed.increments]
+        base = None if parsed.base is None else aof_dir / os.fsdecode(parsed.base.name)
         aof_files = increments if base is None else [*increments, base]
-        written = max((file.stat().st_mtime for file in aof_files), default=0.0)
+        modified_at = max((file.stat().st_mtime for file in aof_files), default=0.0)
         has_writes = any(file.stat().st_size for file in increments)
         is_empty = not has_writes and (base is None or servers.count_keys(read_head(base)) == 0)
-        return Evidence(written, is_empty=is_empty)
+        return Evidence(modified_at, is_empty=is_empty)
     except FileNotFoundError:
-        return Evidence(is_empty=not parts.exists() or not any(parts.iterdir()))
+        return Evidence(is_empty=not aof_dir.exists() or not any(aof_dir.iterdir()))
     except (OSError, ValueError):
         return Evidence(is_empty=False)
 

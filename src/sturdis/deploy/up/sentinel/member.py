@@ -77,13 +77,13 @@ class Member:
         self.is_over = False
         threading.Thread(target=self._run, daemon=True).start()
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         """Ask the member to save its data and exit. A second request kills it."""
         self._host.events.put(StopRequested(signal.SIGTERM))
 
     def kill(self) -> None:
         """Kill the member's process, which its supervisor then restarts."""
-        self._host.act(KillServer())
+        self._host.perform_action(KillServer())
 
     def fence(self) -> None:
         """Ensure that the member's process never executes another instruction.
@@ -91,7 +91,7 @@ class Member:
         Servers do not handle SIGVTALRM. It terminates a running process immediately, and a
         suspended process as soon as it is resumed.
         """
-        self._host.send(signal.SIGVTALRM)
+        self._host.send_signal(signal.SIGVTALRM)
 
     def cpu_ticks(self) -> int | None:
         """Return the CPU time used by the member's process, or None if unknown."""

@@ -32,13 +32,13 @@ class Monitor:
     def __init__(self, group: Group) -> None:
         self._group = group
         self._links = {
-            member: ReconnectingLink(group.address(member))
+            member: ReconnectingLink(group.get_address(member))
             for member in (*group.servers, *group.sentinels)
         }
         self.master = group.master
-        self._lost: dict[Member, float] = {}
+        self._lost_at: dict[Member, float] = {}
         """Monotonic time at which the master exited or was fenced."""
-        self._has_ended = False
+        self._master_exited = False
 
     def start(self) -> None:
         """Start the thread that writes position stamps to the master and fences it if it hangs."""
@@ -47,25 +47,25 @@ class Monitor:
 
     def close(self) -> None:
         """Write the last stamp, and close the connections."""
-        if self.master in self._lost:
+        if self.master in self._lost_at:
             self.master.kill()
         self._group.watch.close()
         for link in self._links.values():
             link.close()
 
-    def lose_master(self) -> None:
+    def record_master_exit(self) -> None:
         """Record that the master process has exited."""
-        self._has_ended = True
-        self._lost.setdefault(self.master, time.monotonic())
+        self._master_exited = True
+        self._lost_at.setdefault(self.master, time.monotonic())
 
-    def _fence(self, silent: Address) -> None:
+    def _fence(self, unresponsive: Address) -> None:
         """Keep a frozen master from acknowledging writes that its successor will not have."""
         master, group = self.master, self._group
-        if master.at.port == silent.port:
-            if master not in self._lost and not group.watch.is_idle:
+        if master.at.port == unresponsive.port:
+            if master not in self._lost_at and not group.watch.is_idle:
                 group.events.put(Reported(master, TooBusy(group.longest_script)))
             master.fence()
-            self._lost.setdefault(master, time.monotonic())
+            self._lost_at.setdefault(master, time.monotonic())
 
     def has_elected_data(self, folder: Path) -> bool:
         """Return whether the master loaded the same data that it had during the election."""
@@ -79,20 +79,24 @@ class Monitor:
 
     def is_replicated(self) -> bool:
         """Return whether every runnable replica is fully synced and eligible for promotion."""
-        infos = [self._replication(member) for member in self._replicas() if not member.trouble]
+        infos = [
+            self._get_replication_info(member)
+            for member in self._get_replicas()
+            if not member.trouble
+        ]
         return all(_has_all_data(info) and info.get("slave_priority") != "0" for info in infos)
 
-    def sentinels_agree(self) -> bool:
+    def has_sentinel_quorum(self) -> bool:
         """Return whether the runnable sentinels have discovered each other (CKQUORUM)."""
         runnable = [member for member in self._group.sentinels if not member.trouble]
         command = ("SENTINEL", "CKQUORUM", self._group.addresses.master_name)
-        answers = (replies.text(self._call(member, *command)) for member in runnable)
-        return len(runnable) < QUORUM or all(answer.startswith("OK") for answer in answers)
+        responses = (replies.text(self._call(member, *command)) for member in runnable)
+        return len(runnable) < QUORUM or all(response.startswith("OK") for response in responses)
 
     def allow_promotion(self) -> None:
         """Make fully synced replicas eligible for promotion."""
-        for member in self._replicas():
-            info = self._replication(member)
+        for member in self._get_replicas():
+            info = self._get_replication_info(member)
             if _has_all_data(info) and info.get("slave_priority") == "0":
                 self._call(member, "CONFIG", "SET", "replica-priority", PROMOTABLE)
 
@@ -102,70 +106,72 @@ class Monitor:
         Returns:
             Seconds since the last master was lost, or 0; None: the master is the same.
         """
-        master = self._named()
+        master = self._master_from_sentinels()
         if master is None or master is self.master:
             return None
-        former, lost = self.master, self._lost.get(self.master)
+        old_master, lost_at = self.master, self._lost_at.get(self.master)
         # A server that may be ahead of the new master is restarted, which backs up its data first.
-        silent = [
+        unresponsive = [
             replica
-            for replica in self._replicas()
-            if replica is not master and not self._replication(replica)
+            for replica in self._get_replicas()
+            if replica is not master and not self._get_replication_info(replica)
         ]
-        for member in (former, *silent):
+        for member in (old_master, *unresponsive):
             member.kill()
-        self.master, self._lost, self._has_ended = master, {}, False
-        self._group.watch.master = self._group.address(master)
-        return 0.0 if lost is None else time.monotonic() - lost
+        self.master, self._lost_at, self._master_exited = master, {}, False
+        self._group.watch.master = self._group.get_address(master)
+        return 0.0 if lost_at is None else time.monotonic() - lost_at
 
     def set_down_after(self) -> None:
         """Set `down-after-milliseconds`: long enough for scripts, but short for a lost master."""
         name, setting = self._group.addresses.master_name, "down-after-milliseconds"
-        wanted = DOWN_AFTER if self.master in self._lost else down_after(self._group.longest_script)
+        desired = (
+            DOWN_AFTER if self.master in self._lost_at else down_after(self._group.longest_script)
+        )
         settings = []
         for member in self._group.sentinels:
             view = sentinels.fields(self._call(member, "SENTINEL", "MASTER", name))
             if setting not in view:
                 continue
             current = replies.number(view, setting)
-            if current != wanted and current < SUSPENDED:
-                self._call(member, "SENTINEL", "SET", name, setting, wanted)
-                current = wanted
+            if current != desired and current < SUSPENDED:
+                self._call(member, "SENTINEL", "SET", name, setting, desired)
+                current = desired
             settings.append(current)
         if settings:
             self._group.watch.down_after = min(settings) / 1000
 
-    def why_elect(self) -> str:
+    def get_election_reason(self) -> str:
         """Return why an election is needed to replace the master, or an empty string."""
-        lost = self._lost.get(self.master)
-        if lost is None:
+        lost_at = self._lost_at.get(self.master)
+        if lost_at is None:
             return ""
-        if not any(map(self._can_take_over, self._replicas())):
+        if not any(map(self._can_take_over, self._get_replicas())):
             return "the master went down, and no running replica had its latest writes"
-        if self._has_ended and not is_port_free(self.master):
+        if self._master_exited and not is_port_free(self.master):
             return "the master went down, and another process took its port"
-        if time.monotonic() - lost > PATIENCE:
+        if time.monotonic() - lost_at > PATIENCE:
             return (
                 "the master went down, and the sentinels did not promote a replica within "
                 f"{PATIENCE:.0f}s"
             )
         return ""
 
-    def kill_silent(self) -> None:
+    def kill_unresponsive_servers(self) -> None:
         """Kill unresponsive servers, since they would ignore a stop request."""
         for member in self._group.servers:
-            if not self._replication(member):
+            if not self._get_replication_info(member):
                 member.kill()
 
     def _can_take_over(self, member: Member) -> bool:
-        info = self._replication(member)
+        info = self._get_replication_info(member)
         if not info or info.get("slave_priority") == "0":
             return False
         master_stamp = self._group.watch.stamp
         replica_stamp = find_stamp(self._call(member, *stamps.READ))
         return master_stamp is None or (replica_stamp is not None and replica_stamp >= master_stamp)
 
-    def _named(self) -> Member | None:
+    def _master_from_sentinels(self) -> Member | None:
         """Return the current master according to the sentinels."""
         name = self._group.addresses.master_name
         views = (
@@ -175,18 +181,18 @@ class Monitor:
         port = replies.number(sentinels.choose_master(views), "port")
         return next((member for member in self._group.servers if member.at.port == port), None)
 
-    def _replicas(self) -> list[Member]:
+    def _get_replicas(self) -> list[Member]:
         return [member for member in self._group.servers if member is not self.master]
 
-    def _replication(self, member: Member) -> Mapping[str, str]:
+    def _get_replication_info(self, member: Member) -> Mapping[str, str]:
         return replies.parse(replies.text(self._call(member, "INFO", "replication") or b""))
 
-    def _call(self, member: Member, *words: str | int) -> Reply:
+    def _call(self, member: Member, *args: str | int) -> Reply:
         """Send a command to a member and return the reply, or None if it is unavailable."""
         if member.is_over:  # Another program may be listening on its port.
             return None
         try:
-            (reply,) = self._links[member].call_all([words])
+            (reply,) = self._links[member].call_all([args])
         except SturdisError:
             return None
         return reply

@@ -30,9 +30,9 @@ class Publication:
         self._request = request
         self._metrics = deployment.listen_for_metrics(request)
         if archive is not None:
-            self._metrics.more.append(archive.samples)
+            self._metrics.more.append(archive.collect_metrics)
         self._entry = ExitStack()
-        self._last: UpServer | None = None
+        self._last_published: UpServer | None = None
 
     def publish(self, group: Group, master: Member) -> UpServer:
         """Publish `master` in place of the previous one, and return its description."""
@@ -44,12 +44,14 @@ class Publication:
             sentinels=group.addresses,
             note=f"the password is stored in {group.password_file}"
             + (copies and f"\ndata saved during failovers: {copies}"),
-            first_url=master.at.url if self._last is None else self._last.first_url,
+            first_url=master.at.url
+            if self._last_published is None
+            else self._last_published.first_url,
             password_file=str(group.password_file),
         )
         # Remove the old entry last, so that commands always find one. With the same port it is the
         # same file, and must go first.
-        if self._last is not None and self._last.port == server.port:
+        if self._last_published is not None and self._last_published.port == server.port:
             self._entry.close()
         store = "" if self.archive is None else str(self.archive.store)
         entry = RunningUp(
@@ -61,8 +63,8 @@ class Publication:
         )
         with self._entry.pop_all(), suppress(OSError):  # other commands then need the address
             self._entry.enter_context(running.announced(entry))
-        self._last = server
-        self._metrics.serve(group.address(master))
+        self._last_published = server
+        self._metrics.serve(group.get_address(master))
         return server
 
     def close(self) -> None:

@@ -83,11 +83,11 @@ def up(request: UpRequest, notify: Notify) -> int:
 def _serialized(notify: Notify) -> Notify:
     lock = threading.Lock()
 
-    def locked(notice: Notice | ArchiveNotice) -> None:
+    def notify_with_lock(notice: Notice | ArchiveNotice) -> None:
         with lock:
             notify(notice)
 
-    return locked
+    return notify_with_lock
 
 
 class _Run:
@@ -114,7 +114,7 @@ class _Run:
         self._status: int | None = None
         """The exit status; None until shutdown begins."""
         self._error: SturdisError | None = None
-        self._election = ""
+        self._election_reason = ""
         """The reason for a pending election, or empty if none is needed."""
         self._retries: dict[Member, float] = {}
         """Monotonic time of the next retry for each member that failed to start."""
@@ -130,8 +130,8 @@ class _Run:
             while self._status is None:
                 self._stop_all()
                 if self._status is None:
-                    self._group = self._elect(self._election)
-                    self._monitor, self._election = Monitor(self._group), ""
+                    self._group = self._elect(self._election_reason)
+                    self._monitor, self._election_reason = Monitor(self._group), ""
                     self._error, self._retries = None, {}
                     self._serve()
         finally:
@@ -157,17 +157,17 @@ class _Run:
         if self._should_continue and (archive := self._publication.archive):
             archive.start(group, lambda: self._group.watch.master)
         self._start(group.sentinels)
-        self._wait_until(monitor.sentinels_agree)
+        self._wait_until(monitor.has_sentinel_quorum)
         if not self._should_continue:
             return
         self._site.unloadable.clear()
-        serving = self._publication.publish(group, monitor.master)
+        server_info = self._publication.publish(group, monitor.master)
         if self._has_served:
-            self._notify(Promoted(serving.url, 0.0))
+            self._notify(Promoted(server_info.url, 0.0))
         else:
             self._has_served = True
-            self._notify(Ready(serving))
-            self._begin_command()
+            self._notify(Ready(server_info))
+            self._start_command()
         self._wait_until(lambda: False, EVERY)
 
     def _check_master(self) -> None:
@@ -177,11 +177,13 @@ class _Run:
             self._site.unloadable[name] = (
                 "its files changed after it was elected and before it started"
             )
-            self._election = f"{name} was elected master, but started without the expected data"
+            self._election_reason = (
+                f"{name} was elected master, but started without the expected data"
+            )
 
     @property
     def _should_continue(self) -> bool:
-        return self._status is None and not self._election
+        return self._status is None and not self._election_reason
 
     def _start(self, members: Sequence[Member]) -> None:
         for member in members if self._should_continue else ():
@@ -191,7 +193,7 @@ class _Run:
                 member.start()
         self._wait_until(lambda: all(member.is_ready or member.trouble for member in members))
 
-    def _begin_command(self) -> None:
+    def _start_command(self) -> None:
         if not self._command.words:
             return
         group = self._group
@@ -207,10 +209,10 @@ class _Run:
         """Stop the sentinels first to prevent a failover, then the master, then the replicas."""
         group, master = self._group, self._monitor.master
         group.stopping.set()
-        if self._election:
+        if self._election_reason:
             for member in group.sentinels:
-                member.ask_to_stop()
-            self._monitor.kill_silent()
+                member.request_stop()
+            self._monitor.kill_unresponsive_servers()
         self._stop(group.sentinels)
         self._monitor.close()
         self._stop([master])
@@ -218,38 +220,38 @@ class _Run:
 
     def _stop(self, members: Sequence[Member]) -> None:
         for member in members:
-            member.ask_to_stop()
+            member.request_stop()
         while not all(member.is_over for member in members):
             match event := self._group.events.get():
                 case Over(member=over, error=error):
                     over.is_over = True
-                    if not self._election and not over.trouble:
+                    if not self._election_reason and not over.trouble:
                         self._error = self._error or error
-                case StopRequested() if self._status is not None or not self._election:
+                case StopRequested() if self._status is not None or not self._election_reason:
                     for member in members:  # A second request kills them.
-                        member.ask_to_stop()
+                        member.request_stop()
                 case StopRequested() | CommandExited():
                     self._handle(event)
 
-    def _wait_until(self, holds: Callable[[], bool], every: float = STARTING_EVERY) -> None:
+    def _wait_until(self, condition: Callable[[], bool], interval: float = STARTING_EVERY) -> None:
         """Process events until the condition is met, an election is due, or the run ends."""
-        while self._should_continue and not holds():
+        while self._should_continue and not condition():
             try:
-                self._handle(self._group.events.get(timeout=every))
+                self._handle(self._group.events.get(timeout=interval))
             except Empty:
                 self._poll()
 
     def _handle(self, event: GroupEvent) -> None:
         match event:
             case StopRequested(signal=number) if self._command_running:
-                self._command.signal(number)
+                self._command.forward_signal(number)
             case StopRequested(signal=number):
                 self._status = -number if self._command.words else 0
             case CommandExited(status=status):
                 self._command_running, self._status = False, status
             case Over(member=member, error=error):
                 member.is_over = True
-                self._failed(member, error)
+                self._handle_member_failure(member, error)
             case Reported(member=member, notice=Ready()):
                 if member.trouble:
                     self._notify(OfMember(member.name, ServesAgain()))
@@ -257,7 +259,7 @@ class _Run:
             case Reported(member=member, notice=notice):
                 self._report(member, notice)
 
-    def _failed(self, member: Member, error: SturdisError | None) -> None:
+    def _handle_member_failure(self, member: Member, error: SturdisError | None) -> None:
         """Schedule a retry for a failed member, unless it is a master that never became ready."""
         if error is None:
             self._status = 0
@@ -265,7 +267,7 @@ class _Run:
         if member is self._monitor.master and not member.is_ready:
             if error.code == "data.corrupt" and member.name not in self._site.unloadable:
                 self._site.unloadable[member.name] = error.why
-                self._election = f"{member.name} cannot load its data"
+                self._election_reason = f"{member.name} cannot load its data"
             else:
                 self._status, self._error = 0, error
             return
@@ -277,7 +279,7 @@ class _Run:
     def _report(self, member: Member, notice: Notice) -> None:
         is_master = member is self._monitor.master
         if is_master and isinstance(notice, Ended):
-            self._monitor.lose_master()
+            self._monitor.record_master_exit()
         if isinstance(notice, Loading):
             if is_master:  # The replicas load the same data.
                 self._notify(notice)
@@ -297,7 +299,7 @@ class _Run:
         if seconds is not None and self._has_served:
             self._publication.publish(self._group, monitor.master)
             self._notify(Promoted(monitor.master.at.url, seconds))
-        self._election = monitor.why_elect()
+        self._election_reason = monitor.get_election_reason()
         for member, due in list(self._retries.items()):
             if time.monotonic() >= due and is_port_free(member):
                 del self._retries[member]

@@ -57,7 +57,7 @@ class ReplicatedServer:
     elected: threading.Event = field(default_factory=threading.Event)
     """Set when an election has already configured the next start."""
 
-    def copy_from(self, master: tuple[str, int] | None) -> None:
+    def configure_replication(self, master: tuple[str, int] | None) -> None:
         """Write redis.conf to replicate from `master`, or to run as master if it is None.
 
         Raises:
@@ -66,14 +66,14 @@ class ReplicatedServer:
         setup = replace(self.setup, replication=Replication(master))
         self.folder.write_conf(sentinel_conf.server_conf(self.spec, setup))
 
-    def keep(self, holding: Holding) -> None:
+    def back_up_data(self, holding: Holding) -> None:
         """Back up this server's data files, which `holding` describes, and notify the user.
 
         Raises:
             DataError: `data.not_writable`.
         """
-        if done := kept.keep(self.folder.path, holding):
-            path, removed = done
+        if result := kept.keep(self.folder.path, holding):
+            path, removed = result
             self.on_kept(Kept(path, str(holding), removed))
 
     def before_start(self, life: int) -> GuardResult | None:  # noqa: ARG002  the host passes it
@@ -90,40 +90,40 @@ class ReplicatedServer:
 
     def _rejoin(self) -> None:
         if self.folder.recreate():
-            self.folder.remember(binaries.record(self.server))
+            self.folder.save_record(binaries.record(self.server))
         holding = holdings.read(self.folder.path)
-        if self._cannot_load():
+        if self._has_load_error():
             holding = election.as_damaged(holding, "the server cannot load it")
         master, is_covered = self._wait_for_master(holding)
         if not is_covered:
-            self.keep(holding)
-        self.copy_from((master.host, master.port))
+            self.back_up_data(holding)
+        self.configure_replication((master.host, master.port))
 
-    def _cannot_load(self) -> bool:
+    def _has_load_error(self) -> bool:
         last_lines = data_folder.end(self.folder.path).splitlines()[-LOG_LINES:]
         return any(re.search(LOADING_FAILED, line) for line in last_lines)
 
     def _wait_for_master(self, holding: Holding) -> tuple[Address, bool]:
         """Wait for a master; return it, and whether it has all the data described by `holding`."""
-        until = None
+        deadline = None
         while not self.stopping.wait(EVERY):
-            master = self._master()
+            master = self._find_master()
             if master is None or master.port == self.setup.port:
                 continue
             try:
-                with Link(master, reply_seconds=PROOF_SECONDS) as link:
-                    is_covered = election.covers(find_stamp(link.call(*stamps.READ)), holding)
+                with Link(master, reply_seconds=PROOF_SECONDS) as conn:
+                    is_covered = election.covers(find_stamp(conn.call(*stamps.READ)), holding)
             except SturdisError:
                 continue
-            until = until or time.monotonic() + PROOF_SECONDS
-            if is_covered or holding.was_master or time.monotonic() > until:
+            deadline = deadline or time.monotonic() + PROOF_SECONDS
+            if is_covered or holding.was_master or time.monotonic() > deadline:
                 return master, is_covered
             if self.watch is not None:
                 self.watch.wanted.set()
         raise StartCancelledError
 
-    def _master(self) -> Address | None:
+    def _find_master(self) -> Address | None:
         if self.watch is not None:
             return self.watch.master
-        named = self.sentinels.master()
-        return named and Address(*named, password=self.setup.password)
+        endpoint = self.sentinels.master()
+        return endpoint and Address(*endpoint, password=self.setup.password)

@@ -69,9 +69,9 @@ class MasterWatch:
         """Set to request a stamp even if there were no writes."""
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
-        self._seen: tuple[str, int] | None = None
+        self._last_stamped_state: tuple[str, int] | None = None
         """Replication ID and count of changes at the last stamp."""
-        self._due = 0.0
+        self._next_stamp_at = 0.0
         self.is_idle = False
         """Whether the master used no CPU time during the last unanswered poll."""
 
@@ -99,13 +99,13 @@ class MasterWatch:
             if watched != self.master:
                 watched, polled_at = self.master, time.monotonic()
             ticks = cpu_ticks()
-            with suppress(SturdisError), Link(watched, reply_seconds=REPLY_SECONDS) as link:
+            with suppress(SturdisError), Link(watched, reply_seconds=REPLY_SECONDS) as conn:
                 while watched == self.master:
                     is_last = self._closing.wait(EVERY)
                     ticks = cpu_ticks()
                     if is_answered:
                         polled_at, is_answered = time.monotonic(), False
-                    is_answered = self._stamp(link, is_last=is_last)
+                    is_answered = self._write_stamp(conn, is_last=is_last)
                     if is_last:
                         return
                     if not is_answered:  # sentinels also treat BUSY as a failure
@@ -115,24 +115,31 @@ class MasterWatch:
             if must_fence(time.monotonic() - polled_at, self.down_after, is_idle=self.is_idle):
                 fence(watched)
 
-    def _stamp(self, link: Link, *, is_last: bool) -> bool:
+    def _write_stamp(self, conn: Link, *, is_last: bool) -> bool:
         """Write a stamp if one is due; return False if a script keeps the master from answering."""
-        reply = replies.text(link.call("INFO", "replication", "persistence"))
+        reply = replies.text(conn.call("INFO", "replication", "persistence"))
         if reply.startswith("BUSY"):
             return False
         info = replies.parse(reply)
         if info.get("role") != "master" or info.get("min_slaves_good_slaves") == "0":
             return True
-        history = info["master_replid"]
+        replication_id = info["master_replid"]
         changes = replies.number(info, "rdb_changes_since_last_save")
-        is_due = (history, changes) != self._seen and time.monotonic() >= self._due
+        is_due = (
+            replication_id,
+            changes,
+        ) != self._last_stamped_state and time.monotonic() >= self._next_stamp_at
         if not (is_due or is_last or self.wanted.is_set()):
             return True
-        stamp = stamps.advance(find_stamp(link.call(*stamps.READ)), history, int(time.time()))
+        stamp = stamps.advance(
+            find_stamp(conn.call(*stamps.READ)), replication_id, int(time.time())
+        )
         pause = [("CLIENT", "PAUSE", LAST_PAUSE, "WRITE")] if is_last else []
-        loaded, *_ = link.call_all([("FUNCTION", "LOAD", "REPLACE", stamp.code), *pause])
-        if replies.text(loaded) == stamps.LIBRARY:  # Otherwise the master is refusing all writes.
-            self.stamp, self._seen = stamp, (history, changes + 1)
-        self._due = time.monotonic() + STAMP_EVERY
+        load_reply, *_ = conn.call_all([("FUNCTION", "LOAD", "REPLACE", stamp.code), *pause])
+        if (
+            replies.text(load_reply) == stamps.LIBRARY
+        ):  # Otherwise the master is refusing all writes.
+            self.stamp, self._last_stamped_state = stamp, (replication_id, changes + 1)
+        self._next_stamp_at = time.monotonic() + STAMP_EVERY
         self.wanted.clear()
         return True

@@ -43,25 +43,27 @@ def unused_queues(activity: ServerActivity) -> list[QueueSamples]:
 def _is_unused(queue: QueueSamples, activity: ServerActivity) -> bool:
     if unfinished(queue.after.counts) or queue.expected.workers != "always":
         return False
-    return not (queue.after.is_checked or activity.named_for(queue.queue))
+    return not (queue.after.is_checked or activity.get_named_clients(queue.queue))
 
 
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield one diagnosis for all unused queues."""
     if not (unused := unused_queues(activity)):
         return
-    empty = [queue for queue in unused if not any(queue.after.counts.values())]
+    empty_queues = [queue for queue in unused if not any(queue.after.counts.values())]
     evidence = (
         f"{len(unused):,} queues have no workers and no unfinished jobs, for example "
-        f"{unused[0].name} and {unused[-1].name}. Completely empty: {len(empty):,}"
+        f"{unused[0].name} and {unused[-1].name}. Completely empty: {len(empty_queues):,}"
     )
     if activity.coverage.unread:
         evidence += f". Possible queues that were not read: {activity.coverage.unread:,}"
     steps = [NO_EXPIRY]
     # `queues repair` needs a job or an event to tell for how long a queue has been unused.
-    dated = [queue for queue in unused if queue.after.events or any(queue.after.counts.values())]
-    if dated:
-        repair = queue_task(commands, "repair", dated[0].queue, "--abandoned")
+    repairable_queues = [
+        queue for queue in unused if queue.after.events or any(queue.after.counts.values())
+    ]
+    if repairable_queues:
+        repair = queue_task(commands, "repair", repairable_queues[0].queue, "--abandoned")
         steps.append(
             "To export and delete queues that have been unused for a week, pass their names to:\n"
             f"  {repair}"

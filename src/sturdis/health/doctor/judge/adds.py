@@ -31,42 +31,50 @@ def _ignored(
 ) -> Iterator[Diagnosis | str]:
     """Yield a diagnosis if new jobs are ignored, since a finished job still has their id."""
     adds = [
-        event for event in history.of_kind("added", "duplicated") if not is_scheduled(event.job)
+        event
+        for event in history.filter_events("added", "duplicated")
+        if not is_scheduled(event.job)
     ]
     adds = [event for event in adds[-LAST_ADDS:] if event.age < DAY]
-    repeated = [event for event in adds if event.kind == "duplicated"]
+    duplicates = [event for event in adds if event.kind == "duplicated"]
     finished = {job.id: job.finished for job in history.duplicated if job.finished is not None}
     ignored = [
-        event for event in repeated if event.job in finished and finished[event.job] >= event.age
+        event for event in duplicates if event.job in finished and finished[event.job] >= event.age
     ]
     has_failed = any(job.error and job.id in finished for job in history.duplicated)
     if ignored and (has_failed or 2 * len(ignored) >= len(adds) or adds[-1] in ignored):
-        blocking = sorted({event.job for event in ignored})
-        remove = queue_task(commands, "remove", queue.queue, *blocking)
-        has_more = any(job.has_custom_id and job.id not in blocking for job in history.completed)
-        deduplicates = releases.is_at_least(queue.after.release, releases.DEDUPLICATION)
+        blocking_ids = sorted({event.job for event in ignored})
+        remove = queue_task(commands, "remove", queue.queue, *blocking_ids)
+        has_more = any(
+            job.has_custom_id and job.id not in blocking_ids for job in history.completed
+        )
+        supports_deduplication = releases.is_at_least(queue.after.release, releases.DEDUPLICATION)
         yield Diagnosis(
             "jobs.ignored",
             Severity.MINOR,
             "new jobs are ignored because finished jobs have the same jobId",
             f"{queue.name}: {len(ignored)} of the last {counted(len(adds), 'add')} used the jobId "
-            f"of a finished job: {some(blocking)}",
+            f"of a finished job: {some(blocking_ids)}",
             "As long as a completed or failed job with that jobId is stored, add() reports success "
             "but adds nothing.",
             steps(
                 f"if these jobs should run again, remove the finished ones:\n  {remove}",
                 _free_ids(queue, commands) if has_more else "",
                 REMOVE_FINISHED
-                + (", or use the deduplication option instead of a jobId" if deduplicates else ""),
+                + (
+                    ", or use the deduplication option instead of a jobId"
+                    if supports_deduplication
+                    else ""
+                ),
             ),
             since=since(activity, ignored[0].age),
             now=True,
         )
-    elif repeated:
+    elif duplicates:
         yield (
-            f"{queue.name}: {len(repeated)} of the last {counted(len(adds), 'add')} had no effect, "
+            f"{queue.name}: {len(duplicates)} of the last {counted(len(adds), 'add')} had no effect, "
             "because a job with that jobId already existed. The new data and delay were ignored: "
-            f"{some({event.job for event in repeated})}"
+            f"{some({event.job for event in duplicates})}"
         )
     elif not history.events:
         yield from _unaccounted(queue, history, commands)

@@ -31,8 +31,8 @@ def in_database(commands: Commands, db: int | None, verb: str, *words: str) -> s
         placeholder = replace(commands, address=f"redis://HOST:PORT/{db}", context=None)
         return placeholder.sturdis(verb, *words)
     target = replace(address.parse(commands.address), db=0, lone_user=False)  # Already normalized.
-    named = f"{target}{'?db=' if target.path else '/'}{db}"  # str() omits database 0.
-    return replace(commands, address=named).sturdis(verb, *words)
+    url = f"{target}{'?db=' if target.path else '/'}{db}"  # str() omits database 0.
+    return replace(commands, address=url).sturdis(verb, *words)
 
 
 def on_key(commands: Commands, queue: Queue, name: str, part: str, *words: str) -> str:

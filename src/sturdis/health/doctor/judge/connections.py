@@ -33,7 +33,7 @@ REPLICA = "S"
 
 def is_in_first_read(client: Client) -> bool:
     """Return whether a connection has been blocked since it was opened."""
-    return client.blocks and client.age is not None and client.age - client.idle <= 1
+    return client.is_blocked and client.age is not None and client.age - client.idle <= 1
 
 
 def reopened_readers(clients: Sequence[Client]) -> list[Client]:
@@ -54,9 +54,9 @@ def reopened_readers(clients: Sequence[Client]) -> list[Client]:
             or client.age > POLL_SECONDS
         ):
             continue
-        others = ages.get(client.host, set())
-        together = range(client.age - TOGETHER_SECONDS, client.age + TOGETHER_SECONDS + 1)
-        if others.isdisjoint(together) and max(others, default=0) > client.age:
+        script_ages = ages.get(client.host, set())
+        similar_ages = range(client.age - TOGETHER_SECONDS, client.age + TOGETHER_SECONDS + 1)
+        if script_ages.isdisjoint(similar_ages) and max(script_ages, default=0) > client.age:
             reopened.append(client)
     return reopened
 
@@ -64,24 +64,30 @@ def reopened_readers(clients: Sequence[Client]) -> list[Client]:
 def diagnose_timeouts(activity: ServerActivity) -> Iterator[Diagnosis]:
     """Yield a diagnosis for each queue whose workers time out during blocking reads."""
     periods = {reconnect.client.address: reconnect.seconds for reconnect in activity.reconnects}
-    cut: dict[str, list[Client]] = {}
+    reconnected_by_name: dict[str, list[Client]] = {}
     for client in activity.reconnects:
-        cut.setdefault(client.client.name.partition(":w:")[0], []).append(client.client)
+        reconnected_by_name.setdefault(client.client.name.partition(":w:")[0], []).append(
+            client.client
+        )
     for queue in dict.fromkeys(
-        (*activity.listened_to, *(queue.queue for queue in activity.seen_queues))
+        (*activity.queues_with_workers, *(queue.queue for queue in activity.visible_queues))
     ):
-        affected = [client for name in queue.worker_names for client in cut.get(name, ())]
+        affected = [
+            client for name in queue.worker_names for client in reconnected_by_name.get(name, ())
+        ]
         if affected := [client for client in affected if client.db == queue.db]:
-            yield _cut(queue, affected, min(periods[client.address] for client in affected)).about(
-                queue
-            )
-        elif impatient := [worker for worker in activity.workers_of(queue) if _reads_ahead(worker)]:
-            yield _abandoned(queue, impatient).about(queue)
+            yield _cut(
+                queue, affected, min(periods[client.address] for client in affected)
+            ).with_queue(queue)
+        elif timed_out_workers := [
+            worker for worker in activity.get_workers(queue) if _reads_ahead(worker)
+        ]:
+            yield _abandoned(queue, timed_out_workers).with_queue(queue)
 
 
 def _reads_ahead(worker: Client) -> bool:
     """Return whether a worker has commands queued behind BZPOPMIN, as after a client timeout."""
-    return worker.blocks and worker.command == "bzpopmin" and worker.queued > 0
+    return worker.is_blocked and worker.command == "bzpopmin" and worker.queued > 0
 
 
 BLOCKS_FOR = (
@@ -102,7 +108,7 @@ def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
         "other connections stayed open",
         f"{BLOCKS_FOR} If the client or a proxy has a shorter read timeout, it treats the "
         "connection as dead. The worker logs an error each time, and may pick up jobs late.",
-        f"{library.change('socket_timeout')}\nIf you use a proxy, increase its timeout too",
+        f"{library.format_option_advice('socket_timeout')}\nIf you use a proxy, increase its timeout too",
     )
 
 
@@ -117,14 +123,14 @@ def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
         "was still pending",
         f"{BLOCKS_FOR} With a shorter command timeout, the worker logs an error and starts a new "
         "read. The abandoned read consumes the signal for the next job, so that job starts late.",
-        library.change("command_timeout"),
+        library.format_option_advice("command_timeout"),
     )
 
 
 def silence(queue: QueueSamples, activity: ServerActivity) -> float | None:
     """Return how long a queue's workers have been silent, or None if any is active."""
-    readers = [worker for worker in activity.workers_of(queue.queue) if worker.has_fetched]
-    if not readers or queue.history is None or any(worker.blocks for worker in readers):
+    readers = [worker for worker in activity.get_workers(queue.queue) if worker.has_fetched]
+    if not readers or queue.history is None or any(worker.is_blocked for worker in readers):
         return None
     seconds = min(worker.idle for worker in readers)
     checked = queue.history.checked
@@ -135,7 +141,7 @@ def silence(queue: QueueSamples, activity: ServerActivity) -> float | None:
 def replica_addresses(activity: ServerActivity) -> list[str]:
     """Return `host:port` for each connected replica, excluding backup processes (port 0)."""
     addresses = []
-    for number in range(activity.number("connected_slaves")):
+    for number in range(activity.get_info_number("connected_slaves")):
         replica = replies.parts(activity.after.get(f"slave{number}", ""))
         if "ip" in replica and replica.get("port", "0") != "0":
             addresses.append(f"{replica['ip']}:{replica['port']}")
@@ -153,7 +159,7 @@ def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
     has_former_id = bool(info.get("master_replid2", "").strip("0"))
     replicas = [
         client
-        for client in activity.seen_clients
+        for client in activity.visible_clients
         if REPLICA in client.flags and client.age is not None
     ]
     if history is None or not (has_former_id and replicas) or queue.standstill.checked is not None:
@@ -161,9 +167,9 @@ def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
     newest = min(replicas, key=lambda replica: replica.age or 0)
     age = newest.age or 0
     # Managed providers hide REPLICAOF, so require a replica that connected well after startup.
-    if not was_replica and age > activity.number("uptime_in_seconds") - RESYNC_SECONDS:
+    if not was_replica and age > activity.get_info_number("uptime_in_seconds") - RESYNC_SECONDS:
         return ""
-    if history.last_work is not None and history.last_work < age - 1:
+    if history.last_activity_age is not None and history.last_activity_age < age - 1:
         return ""
     return (
         f"this server used to be a replica, and no job has been picked up since {newest.host} "
@@ -177,18 +183,18 @@ RESYNC_SECONDS = 60
 
 def was_never_asked(activity: ServerActivity) -> bool:
     """Return whether the command statistics show scripts but no blocking reads by workers."""
-    called = {name.removeprefix("cmdstat_") for name in activity.after}
-    return bool(called & {"eval", "evalsha"}) and called.isdisjoint(WORKERS_WAIT_IN)
+    command_names = {name.removeprefix("cmdstat_") for name in activity.after}
+    return bool(command_names & {"eval", "evalsha"}) and command_names.isdisjoint(WORKERS_WAIT_IN)
 
 
 def missing_producers(activity: ServerActivity) -> Iterator[str]:
     """Yield a note if workers are idle and no producer seems to be connected."""
-    queues, clients = activity.seen_queues, activity.seen_clients
-    served = [queue for queue in queues if activity.workers_of(queue.queue)]
+    queues, clients = activity.visible_queues, activity.visible_clients
+    worker_queues = [queue for queue in queues if activity.get_workers(queue.queue)]
     # Bull uses the same connection to add and process jobs.
-    if any(queue.after.is_of_bull for queue in served):
+    if any(queue.after.is_bull for queue in worker_queues):
         return
-    if not served or any(unfinished(queue.after.counts) for queue in queues):
+    if not worker_queues or any(unfinished(queue.after.counts) for queue in queues):
         return
     if any(queue.after.counter != queue.before.counter for queue in queues):
         return
@@ -200,10 +206,10 @@ def missing_producers(activity: ServerActivity) -> Iterator[str]:
     ages = [age for queue in queues if (age := _last_add(queue.history or History())) is not None]
     if ages and min(ages) < SETTLE_SECONDS:
         return
-    last = f" The last job was added {lasting(min(ages))} ago." if ages else ""
+    last_job_note = f" The last job was added {lasting(min(ages))} ago." if ages else ""
     yield (
-        f"workers are waiting for jobs in {some(queue.name for queue in served)}, but no separate "
-        f"producer connection was found.{last}\n"
+        f"workers are waiting for jobs in {some(queue.name for queue in worker_queues)}, but no separate "
+        f"producer connection was found.{last_job_note}\n"
         "If your application is adding jobs right now, they are going to a different server. "
         "Check that the Redis hostname resolves to the same address for your producers and your "
         "workers"
@@ -211,7 +217,7 @@ def missing_producers(activity: ServerActivity) -> Iterator[str]:
 
 
 def _last_add(history: History) -> float | None:
-    events = (event.age for event in history.of_kind("added", "waiting"))
+    events = (event.age for event in history.filter_events("added", "waiting"))
     jobs = (job.added for job in (*history.completed, *history.failed) if job.added is not None)
     return min((*events, *jobs), default=None)
 
@@ -226,7 +232,7 @@ RECENT_SECONDS = 3600
 def uneven_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     """Yield a note if one worker fails all its jobs, or completes them suspiciously fast."""
     history = queue.history
-    hosts = [worker.host for worker in activity.workers_of(queue.queue) if worker.has_fetched]
+    hosts = [worker.host for worker in activity.get_workers(queue.queue) if worker.has_fetched]
     if history is None:
         return
     completed, failed = (
@@ -234,36 +240,44 @@ def uneven_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[st
         for state in FINISHED
     )
     failures = Counter(job.worker for job in failed)
-    good = {job.worker for job in completed}
+    healthy_workers = {job.worker for job in completed}
     for worker, count in failures.most_common(1):
-        if count >= FEW and len(completed) >= FEW and worker not in good:
+        if count >= FEW and len(completed) >= FEW and worker not in healthy_workers:
             yield (
                 f"{queue.name}: {_named({worker})} failed {count} recent jobs and completed none, "
-                f"while {_named(good)} completed jobs. Compare the workers' code and settings"
+                f"while {_named(healthy_workers)} completed jobs. Compare the workers' code and settings"
             )
-    instant, worked = _by_speed(completed)
-    is_named = {job.worker for job in instant}.isdisjoint(job.worker for job in worked)
-    if min(len(instant), len(worked)) < FEW or not (is_named or len(hosts) > 1):
+    instant_jobs, normal_jobs = _by_speed(completed)
+    is_identified = {job.worker for job in instant_jobs}.isdisjoint(
+        job.worker for job in normal_jobs
+    )
+    if min(len(instant_jobs), len(normal_jobs)) < FEW or not (is_identified or len(hosts) > 1):
         return
-    who = _named({job.worker for job in instant}) if is_named else "one of the workers"
+    suspect = (
+        _named({job.worker for job in instant_jobs}) if is_identified else "one of the workers"
+    )
     yield (
-        f"{queue.name}: {len(instant)} recent jobs named {printable(instant[0].name)} completed "
-        f"instantly, while {len(worked)} others took about "
-        f"{1000 * median(map(_duration, worked)):.0f}ms. If jobs are completing without doing "
-        f"their work, {who} is running an empty or outdated processor. Worker hosts: "
+        f"{queue.name}: {len(instant_jobs)} recent jobs named {printable(instant_jobs[0].name)} completed "
+        f"instantly, while {len(normal_jobs)} others took about "
+        f"{1000 * median(map(_duration, normal_jobs)):.0f}ms. If jobs are completing without doing "
+        f"their work, {suspect} is running an empty or outdated processor. Worker hosts: "
         f"{some(set(hosts)) or 'none connected'}"
     )
 
 
 def _by_speed(completed: Sequence[Job]) -> tuple[list[Job], list[Job]]:
     """Split the jobs with the most common name into instant and normal runs."""
-    timed = [job for job in completed if job.started is not None and job.finished is not None]
-    names = Counter(job.name for job in timed).most_common(1)
-    alike = [job for job in timed if job.name == names[0][0]]
-    instant = [job for job in alike if _duration(job) < INSTANT_SECONDS]
-    worked = [job for job in alike if _duration(job) >= WORK_SECONDS]
+    timed_jobs = [job for job in completed if job.started is not None and job.finished is not None]
+    names = Counter(job.name for job in timed_jobs).most_common(1)
+    same_name_jobs = [job for job in timed_jobs if job.name == names[0][0]]
+    instant_jobs = [job for job in same_name_jobs if _duration(job) < INSTANT_SECONDS]
+    normal_jobs = [job for job in same_name_jobs if _duration(job) >= WORK_SECONDS]
     # Intermediate durations suggest normal variation within a single processor.
-    return (instant, worked) if len(alike) - len(instant) - len(worked) <= 1 else ([], [])
+    return (
+        (instant_jobs, normal_jobs)
+        if len(same_name_jobs) - len(instant_jobs) - len(normal_jobs) <= 1
+        else ([], [])
+    )
 
 
 def _duration(job: Job) -> float:

@@ -44,19 +44,19 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
     """Return a diagnosis if workers are exiting repeatedly and jobs are affected."""
     if activity.repeats or queue.after.is_paused:
         return None
-    history, signs = queue.history or History(), list(_signs(queue, activity))
-    if not signs:
+    history, evidence = queue.history or History(), list(_signs(queue, activity))
+    if not evidence:
         return None
     if waiting := queue.after.waiting:
-        signs.append(f"{jobs_are(waiting)} waiting")
+        evidence.append(f"{jobs_are(waiting)} waiting")
     if unlocked := queue.after.unlocked:
-        signs.append(f"{counted(len(unlocked), 'active job has', 'active jobs have')} no lock")
+        evidence.append(f"{counted(len(unlocked), 'active job has', 'active jobs have')} no lock")
     causes = ["the process runs out of memory", "the process is killed after a failed health check"]
-    inspect = ""
+    inspect_step = ""
     if history.active:
         causes.insert(0, "a job crashes the process, for example with an unhandled rejection")
         show = queue_task(commands, "show", queue.queue, history.active[0].id)
-        inspect = f"inspect a job that a worker left unfinished:\n  {show}"
+        inspect_step = f"inspect a job that a worker left unfinished:\n  {show}"
     else:
         causes.insert(0, "the application fails right after it starts the worker")
     ages = [job.started for job in history.active if job.started]
@@ -64,10 +64,10 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
         "workers.crashing",
         Severity.CRITICAL,
         "workers keep exiting and restarting",
-        f"{queue.name}: {sentences(*signs)}",
+        f"{queue.name}: {sentences(*evidence)}",
         "Starting more workers will not help until the crash is fixed. Interrupted jobs stall, and "
         f"fail once they exceed maxStalledCount.\n{possible(causes)}",
-        steps(FIND_THE_CRASH, inspect),
+        steps(FIND_THE_CRASH, inspect_step),
         since=since(activity, max(ages, default=None)),
     )
 
@@ -79,31 +79,31 @@ def is_looping(queue: QueueSamples, activity: ServerActivity) -> bool:
 
 def needs_more_time(activity: ServerActivity, polled_seconds: float = 0) -> bool:
     """Return whether polling the connections for longer could reveal a crash loop."""
-    for queue in activity.seen_queues:
+    for queue in activity.visible_queues:
         if not _is_harmed(queue):
             continue
-        lives = len(short_lives(queue, activity))
-        if lives == 1 and polled_seconds < MAX_WATCH_SECONDS:
+        exits = len(short_lives(queue, activity))
+        if exits == 1 and polled_seconds < MAX_WATCH_SECONDS:
             return True
-        was_there = queue.standstill.checked is not None and not activity.workers_of(queue.queue)
-        if was_there and not lives and polled_seconds < WATCH_SECONDS:
+        had_worker = queue.standstill.checked is not None and not activity.get_workers(queue.queue)
+        if had_worker and not exits and polled_seconds < WATCH_SECONDS:
             return True
     return False
 
 
 def short_lives(queue: QueueSamples, activity: ServerActivity) -> list[Departure]:
     """Return the workers that connected and disconnected in succession, earliest first."""
-    lives: list[Departure] = []
+    exits: list[Departure] = []
     for departure in activity.departures:
         client = departure.client
         # Bull 3 also names producer connections.
-        is_worker = client.has_fetched or not queue.after.is_of_bull
-        is_ours = client.name.partition(":w:")[0] in queue.queue.worker_names
+        is_worker = client.has_fetched or not queue.after.is_bull
+        is_queue_client = client.name.partition(":w:")[0] in queue.queue.worker_names
         is_short = departure.opened - departure.closed < SHORT_LIFE_SECONDS
-        is_next = not lives or departure.opened <= lives[-1].closed
-        if is_worker and is_ours and client.db == queue.queue.db and is_short and is_next:
-            lives.append(departure)
-    return lives
+        is_next = not exits or departure.opened <= exits[-1].closed
+        if is_worker and is_queue_client and client.db == queue.queue.db and is_short and is_next:
+            exits.append(departure)
+    return exits
 
 
 def stall_rounds(history: History) -> int:
@@ -114,23 +114,23 @@ def stall_rounds(history: History) -> int:
 
 def _is_harmed(queue: QueueSamples) -> bool:
     """Return whether jobs are stuck or stalled. Otherwise, worker restarts are harmless."""
-    if queue.after.is_paused or queue.expected.accepted_wait is not None:
+    if queue.after.is_paused or queue.expected.allowed_wait is not None:
         return False
     stalled = queue.after.unlocked or stall_rounds(queue.history or History())
-    return queue.stands_still or bool(stalled)
+    return queue.is_stuck or bool(stalled)
 
 
 def _signs(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    holders, lives = _gone_holders(queue, activity), short_lives(queue, activity)
+    holders, exits = _gone_holders(queue, activity), short_lives(queue, activity)
     # A worker whose blocking read times out replaces only that connection.
-    if len(lives) > 1 and _is_harmed(queue) and not activity.reconnects:
-        longest = max(life.opened - life.closed for life in lives)
+    if len(exits) > 1 and _is_harmed(queue) and not activity.reconnects:
+        longest = max(connection.opened - connection.closed for connection in exits)
         yield (
-            f"in the last {lasting(lives[0].opened)}, {len(lives)} workers connected and "
+            f"in the last {lasting(exits[0].opened)}, {len(exits)} workers connected and "
             f"disconnected one after another, each within {lasting_precisely(longest)}"
         )
     if holders:
-        connected = len(activity.workers_of(queue.queue))
+        connected = len(activity.get_workers(queue.queue))
         yield (
             f"{len(holders)} different workers picked up jobs in the last "
             f"{lasting(max(holders.values()))} and left them unfinished ({some(holders)}), but "
@@ -148,7 +148,7 @@ def _gone_holders(queue: QueueSamples, activity: ServerActivity) -> dict[str, fl
     if isinstance(activity.clients, Unseen) or activity.nameless_workers:
         return {}
     last_jobs = {job.holder: job for job in history.active if job.holder and job.started}
-    if len(last_jobs) - len(activity.workers_of(queue.queue)) < FEW:
+    if len(last_jobs) - len(activity.get_workers(queue.queue)) < FEW:
         return {}
     ages = {job.id: job.started or 0 for job in last_jobs.values()}
     span = max(ages.values()) - min(ages.values())

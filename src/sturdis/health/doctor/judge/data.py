@@ -104,9 +104,9 @@ def no_data_folder(folder: str, names: Collection[str], manifests: Collection[st
             f"({', '.join(sorted(manifests))}), set by appenddirname or appendfilename. This "
             f"command only reads {guard.FOLDER}/{guard.MANIFEST}"
         )
-    shown = ", ".join(sorted(names)[:3]) or "nothing"
+    examples = ", ".join(sorted(names)[:3]) or "nothing"
     return (
-        f"{folder} contains no Redis or Valkey data (found {shown}). Pass the directory from the "
+        f"{folder} contains no Redis or Valkey data (found {examples}). Pass the directory from the "
         f"server's `dir` setting: {sturdis()} doctor --data DIR"
     )
 
@@ -138,27 +138,27 @@ def diagnose(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     yield from _stale(files, commands)
 
 
-def _unsaved(survey: FolderSurvey) -> Diagnosis:
+def _unsaved(contents: FolderSurvey) -> Diagnosis:
     return Diagnosis(
         "persistence.appendonly",
         Severity.SERIOUS,
         "do not stop the server that uses this directory: it has data that exists only in memory",
-        forms.describe(survey),
+        forms.describe(contents),
         "The server does not write an append-only file. Any data that has not been saved to a "
         "file is lost when the server stops.",
-        forms.save_first(survey),
+        forms.save_first(contents),
         now=True,
     )
 
 
-def _passed_over(survey: FolderSurvey) -> Iterator[Diagnosis]:
-    snapshot = forms.passed_over(survey)
+def _passed_over(contents: FolderSurvey) -> Iterator[Diagnosis]:
+    snapshot = forms.passed_over(contents)
     if snapshot is None:
         return
-    path = f"{survey.folder.rstrip('/')}/{snapshot.name}"
-    stopped = "no server is using the directory"
-    if survey.server:
-        stopped = f"process {survey.server.pid} has exited"
+    path = f"{contents.folder.rstrip('/')}/{snapshot.name}"
+    precondition = "no server is using the directory"
+    if contents.server:
+        precondition = f"process {contents.server.pid} has exited"
     yield Diagnosis(
         "persistence.appendonly",
         Severity.SERIOUS,
@@ -167,10 +167,10 @@ def _passed_over(survey: FolderSurvey) -> Iterator[Diagnosis]:
         "With appendonly yes, the server does not load snapshots. If it has save rules, its next "
         "snapshot will overwrite this file.",
         "keep a copy of the snapshot now:\n"
-        f"  {OldSnapshot(path, survey.free_copy(snapshot.name)).keep}\n"
-        f"To go back to the snapshot, make sure that {stopped}, then run:\n"
-        f"  {forms.take_snapshot(survey, snapshot)}\n"
-        f"Data that was written after the snapshot is then kept in {survey.copy}",
+        f"  {OldSnapshot(path, contents.find_unused_copy_path(snapshot.name)).backup_command}\n"
+        f"To go back to the snapshot, make sure that {precondition}, then run:\n"
+        f"  {forms.take_snapshot(contents, snapshot)}\n"
+        f"Data that was written after the snapshot is then kept in {contents.copy}",
         now=True,
     )
 
@@ -238,10 +238,10 @@ def _wrong_bytes(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
 
 def _stale(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     if files.stale:
-        shown = files.stale[:3]
-        do = "the next start removes these files. To remove them now, "
+        paths = files.stale[:3]
+        advice = "the next start removes these files. To remove them now, "
         if files.is_live:
-            do += (
+            advice += (
                 "first check that no rewrite is in progress:\n"
                 f"  {commands.redis('info', 'persistence')}\nThen "
             )
@@ -250,8 +250,8 @@ def _stale(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
             Severity.MINOR,
             "interrupted rewrites left temporary files behind",
             f"{counted(len(files.stale), 'file')} ({human_bytes(files.stale_bytes)}): "
-            + ", ".join(shown),
+            + ", ".join(paths),
             "Redis does not remove these files, and they take up disk space that the next rewrite "
             "needs.",
-            f"{do}run:\n  {shell_command('rm', *shown)}",
+            f"{advice}run:\n  {shell_command('rm', *paths)}",
         )

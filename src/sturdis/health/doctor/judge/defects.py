@@ -25,23 +25,23 @@ SHOWN = 2
 
 def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     """Add the known bugs that may have caused a diagnosis, and the version that fixes them."""
-    symptoms, release = list(_symptoms(found, queue, activity)), queue.after.release
+    symptoms, version = list(_symptoms(found, queue, activity)), queue.after.release
     if not symptoms or library_of(queue, activity).client == "python":
         return found  # the known bugs are in BullMQ for Node
     # BullMQ ports use their own version numbers.
-    fitting = [defect for symptom in symptoms for defect in releases.with_symptom(release, symptom)]
-    if not fitting or not queue.after.major:
+    matching_bugs = [bug for symptom in symptoms for bug in releases.with_symptom(version, symptom)]
+    if not matching_bugs or not queue.after.major:
         return found
-    bugs = " ".join(f"Known bug: {defect.what} ({defect.reference})." for defect in fitting[:SHOWN])
-    better = max(
-        (defect.better for defect in fitting), key=lambda defect: releases.version_of(defect) or ()
+    bugs = " ".join(f"Known bug: {bug.what} ({bug.reference})." for bug in matching_bugs[:SHOWN])
+    fixed_version = max(
+        (bug.better for bug in matching_bugs), key=lambda bug: releases.version_of(bug) or ()
     )
     return replace(
         found,
-        why=f"The queue was last opened by BullMQ {release}, which can cause this problem. "
+        why=f"The queue was last opened by BullMQ {version}, which can cause this problem. "
         f"{bugs}\n"
         f"{found.why}",
-        do=f"{found.do}\nUpgrade BullMQ to {better} or later, or this may happen again",
+        do=f"{found.do}\nUpgrade BullMQ to {fixed_version} or later, or this may happen again",
     )
 
 
@@ -52,7 +52,7 @@ def _symptoms(
         yield BY_KIND[diagnosis.kind]
     elif diagnosis.id == "workers.idle":
         yield from _of_idle_workers(queue, activity)
-    elif diagnosis.id in ("workers.busy", "jobs.overlong") and queue.stands_still:
+    elif diagnosis.id in ("workers.busy", "jobs.overlong") and queue.is_stuck:
         if queue.before.is_limited or (queue.history and queue.history.limits.rate):
             yield Symptom.BEHIND_LONG_JOB
     elif diagnosis.kind == Kind.DEDUPLICATION_STALE.value:
@@ -70,17 +70,21 @@ def _symptoms(
 
 
 def _of_idle_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[Symptom]:
-    workers = activity.workers_of(queue.queue)
-    if queue.after.waiting == queue.after.due and any(worker.blocks for worker in workers):
+    workers = activity.get_workers(queue.queue)
+    if queue.after.waiting == queue.after.due and any(worker.is_blocked for worker in workers):
         yield Symptom.OVERDUE
         return
     if activity.after.get("cluster_enabled") == "1":
         yield Symptom.IDLE_IN_CLUSTER
-    if workers and queue.has_lost_its_mark and not any(worker.blocks for worker in workers):
+    if (
+        workers
+        and queue.is_stalled_check_missing
+        and not any(worker.is_blocked for worker in workers)
+    ):
         yield Symptom.NOT_RESUMED
 
 
 def _failed_jobs(activity: ServerActivity) -> Iterator[Job]:
     """Yield the sampled failed jobs from all queues, since a child can be in any queue."""
-    for queue in activity.seen_queues:
+    for queue in activity.visible_queues:
         yield from queue.history.failed if queue.history else ()

@@ -35,7 +35,9 @@ def attach(
     """Return the activity with the user's `--expect` statements attached to each queue."""
     if isinstance(activity, Unseen) or isinstance(activity.queues, Unseen):
         return activity
-    queues = [replace(queue, expected=expectations.of(queue.queue)) for queue in activity.queues]
+    queues = [
+        replace(queue, expected=expectations.for_queue(queue.queue)) for queue in activity.queues
+    ]
     return replace(activity, queues=queues)
 
 
@@ -75,10 +77,10 @@ def obey(
         else:
             ids.add(finding.id)
             yield _with_hint(finding, queue)
-    accepted = queue.expected.accepted_wait
+    max_wait = queue.expected.allowed_wait
     is_explained = any(name.startswith(EXPLAINS_A_WAIT) for name in ids)
-    if accepted is not None and wait > accepted and not is_explained:
-        yield _late(queue, wait, accepted, activity, commands)
+    if max_wait is not None and wait > max_wait and not is_explained:
+        yield _late(queue, wait, max_wait, activity, commands)
     if queue.expected.tells_any_failure and ids.isdisjoint(EXPLAINS_A_FAILURE):
         failures = failures_of(queue)
         if ages := [failure.age for failure in failures if failure.age < HOUR]:
@@ -91,20 +93,24 @@ def longest_wait(queue: QueueSamples) -> float:
     history = queue.history or History()
     # For a job that was retried, promoted or unblocked by its children, the wait starts at that
     # event.
-    entered = {event.job: event.age for event in history.of_kind("waiting") if event.detail}
+    requeue_ages = {
+        event.job: event.age for event in history.filter_events("waiting") if event.detail
+    }
     jobs = (*history.waiting, *history.prioritized)
-    waits = [entered.get(job.id, job.waited) for job in jobs] or [queue.standstill.waited]
-    return max(*waits, history.overdue)
+    waits = [requeue_ages.get(job.id, job.wait_seconds) for job in jobs] or [
+        queue.standstill.waited
+    ]
+    return max(*waits, history.overdue_seconds)
 
 
 def _is_expected(
     finding: Diagnosis, queue: QueueSamples, wait: float, activity: ServerActivity
 ) -> bool:
-    accepted = queue.expected.accepted_wait
-    if accepted is None or wait > accepted:
+    max_wait = queue.expected.allowed_wait
+    if max_wait is None or wait > max_wait:
         return False
     if finding.id in ("workers.none", "workers.idle"):
-        return queue.expected.workers != "always" and not activity.workers_of(queue.queue)
+        return queue.expected.workers != "always" and not activity.get_workers(queue.queue)
     return finding.id in ONLY_DELAYS
 
 
@@ -113,14 +119,14 @@ def _with_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
     hint = ""
     if finding.id == "workers.none" and queue.expected.workers == "always":
         on_demand = option(queue.queue, "workers=on-demand")
-        if queue.history is not None and queue.history.last_work is not None:
+        if queue.history is not None and queue.history.last_activity_age is not None:
             hint = (
                 f"If the workers of {printable(queue.queue.name)} start on demand, pass {on_demand}"
             )
         else:
-            none = option(queue.queue, "workers=none")
+            no_workers = option(queue.queue, "workers=none")
             hint = (
-                f"If {printable(queue.queue.name)} is not meant to have workers, pass {none} (or "
+                f"If {printable(queue.queue.name)} is not meant to have workers, pass {no_workers} (or "
                 f"{on_demand} if they start on demand)"
             )
     elif finding.id in ONLY_DELAYS and queue.expected.max_wait is None:
@@ -141,14 +147,14 @@ def wait_hint(queue: Queue, wait: float) -> str:
 
 
 def _late(
-    queue: QueueSamples, wait: float, accepted: float, activity: ServerActivity, commands: Commands
+    queue: QueueSamples, wait: float, max_wait: float, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
     return Diagnosis(
         "queue.backlog",
         Severity.SERIOUS,
         "jobs are waiting longer than expected",
         f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the oldest for {lasting(wait)}. "
-        f"The queue's rule allows {lasting(accepted)}",
+        f"The queue's rule allows {lasting(max_wait)}",
         possible(
             (
                 "there are too few workers, or they are too slow",
@@ -156,7 +162,7 @@ def _late(
             )
         ),
         f"check the queue's workers and limits:\n  {queue_task(commands, 'show', queue.queue)}",
-        since=since(activity, wait - accepted),
+        since=since(activity, wait - max_wait),
     )
 
 
@@ -188,29 +194,31 @@ def failure_advice(queue: QueueSamples, commands: Commands) -> str:
 def _absent(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
-    for name, span in queue.expected.runs_every.items():
-        silence, is_exact = _time_without(queue.history or History(), name)
-        if silence > span:
-            finding = no_run(queue, name, silence, since(activity, silence - span), commands)
+    for name, interval in queue.expected.runs_every.items():
+        elapsed, is_exact = _time_without(queue.history or History(), name)
+        if elapsed > interval:
+            finding = no_run(queue, name, elapsed, since(activity, elapsed - interval), commands)
             yield with_spelling(finding, name, _job_names(queue.history or History()))
         elif not is_exact:
             yield (
                 f"{queue.name}: could not check whether a {job_named(name)} completed in the last "
-                f"{lasting(span)}. The queue's events and retained jobs do not have enough "
+                f"{lasting(interval)}. The queue's events and retained jobs do not have enough "
                 "information"
             )
 
 
 def _job_names(history: History) -> set[str]:
-    return {event.name for event in history.of_kind("added")} | {job.name for job in history.jobs}
+    return {event.name for event in history.filter_events("added")} | {
+        job.name for job in history.jobs
+    }
 
 
 def with_spelling(finding: Diagnosis, name: str, job_names: Collection[str]) -> Diagnosis:
     """Prepend "did you mean" to the advice if `name` looks like a typo of one of `job_names`."""
-    if name == ANY_NAME or name in job_names or not (meant := closest(name, job_names)):
+    if name == ANY_NAME or name in job_names or not (suggestion := closest(name, job_names)):
         return finding
     hint = f'check the job name. No job named "{printable(name)}" was found. '
-    hint += f'Did you mean "{printable(meant)}"?'
+    hint += f'Did you mean "{printable(suggestion)}"?'
     if hint in finding.do:
         return finding
     return replace(finding, do=f"{hint}\n{capitalized(finding.do)}")
@@ -221,11 +229,11 @@ def _time_without(history: History, name: str) -> tuple[float, bool]:
 
     An inexact value is a lower bound.
     """
-    names = {event.job: event.name for event in history.of_kind("added")}
+    names = {event.job: event.name for event in history.filter_events("added")}
     names |= {job.id: job.name for job in history.completed}
-    ends = [(event.job, event.age) for event in history.of_kind("completed")]
-    ends += [(job.id, job.finished) for job in history.completed if job.finished is not None]
-    for job, age in sorted(ends, key=lambda end: end[1]):
+    completions = [(event.job, event.age) for event in history.filter_events("completed")]
+    completions += [(job.id, job.finished) for job in history.completed if job.finished is not None]
+    for job, age in sorted(completions, key=lambda end: end[1]):
         # Outside the event history, auto-removed jobs may have completed without a trace.
         is_covered = bool(history.events) and age <= history.events[0].age
         if name == ANY_NAME or names.get(job) == name:

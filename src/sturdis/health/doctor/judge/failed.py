@@ -47,27 +47,29 @@ def _rank(groups: Sequence[FailureGroup]) -> tuple[int, int]:
 def _unreported(queue: QueueSamples) -> list[FailureGroup]:
     """Return a queue's failures by error, except for errors that have their own finding."""
     groups = outcomes.kept_groups(queue)
-    kept = {group.signature for group in groups}
+    retained_signatures = {group.signature for group in groups}
     failures = outcomes.failures_of(queue)
     recent = (failure for failure in failures if failure.age <= outcomes.FAILED_SECONDS)
-    removed = [group for group in grouped(recent) if group.signature not in kept]
-    signs = outcomes.current_signs(failures)
-    return [group for group in (*groups, *removed) if not group.reason.startswith(signs)]
+    removed = [group for group in grouped(recent) if group.signature not in retained_signatures]
+    reported_prefixes = outcomes.current_signs(failures)
+    return [
+        group for group in (*groups, *removed) if not group.reason.startswith(reported_prefixes)
+    ]
 
 
 def _note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
     if queue.failed_jobs:
-        head = f"{counted(queue.failed_jobs, 'failed job')} will not run again unless retried"
+        headline = f"{counted(queue.failed_jobs, 'failed job')} will not run again unless retried"
     else:
-        head = (
+        headline = (
             "jobs have failed and were removed, so they cannot be retried. Their producer must "
             "add them again"
         )
-    share = outcomes.failure_share(queue)
-    if share and share.last < HOUR:
-        head += f". {share.failed:,} of the last {counted(share.finished, 'job')} failed"
+    stats = outcomes.failure_share(queue)
+    if stats and stats.last < HOUR:
+        headline += f". {stats.failed:,} of the last {counted(stats.finished, 'job')} failed"
     lines = outcomes.group_lines(queue, groups, commands, GROUPS_SHOWN)
-    return "\n".join((f"{queue.name}: {head}", *lines))
+    return "\n".join((f"{queue.name}: {headline}", *lines))
 
 
 def _hides_outcomes(queue: QueueSamples) -> bool:
@@ -75,11 +77,13 @@ def _hides_outcomes(queue: QueueSamples) -> bool:
     after, history = queue.after, queue.history or History()
     if not queue.is_examined or after.events:
         return False
-    has_left = all(sample.counter > sum(sample.counts.values()) for sample in (queue.before, after))
+    has_removed_jobs = all(
+        sample.counter > sum(sample.counts.values()) for sample in (queue.before, after)
+    )
     jobs = (*history.pending, *history.completed)
     if any(job.drops_failure for job in jobs):
-        return has_left
-    return has_left and not (jobs or after.counts.get("failed"))
+        return has_removed_jobs
+    return has_removed_jobs and not (jobs or after.counts.get("failed"))
 
 
 def _unseen(queues: Sequence[QueueSamples]) -> str:
@@ -87,11 +91,11 @@ def _unseen(queues: Sequence[QueueSamples]) -> str:
         f"{OUTCOMES_UNKNOWN} {some(queue.name for queue in queues)}. There is no event stream, and "
         "failed jobs may have been removed, for example by removeOnFail"
     )
-    if published := [queue.published for queue in queues if queue.published]:
-        failed = sum(len(heard.failures) for heard in published)
-        completed = sum(heard.completed for heard in published)
+    if samples := [queue.published for queue in queues if queue.published]:
+        failed = sum(len(sample.failures) for sample in samples)
+        completed = sum(sample.completed for sample in samples)
         note += (
-            f". During a {lasting(published[0].seconds)} sample, {counted(completed, 'job')} "
+            f". During a {lasting(samples[0].seconds)} sample, {counted(completed, 'job')} "
             f"completed and {failed:,} failed"
         )
     return f"{note}. Check the logs of your workers or producers for earlier failures"

@@ -51,7 +51,7 @@ def _stalled(
         f"{queue.name}: no lock on {len(ids)} of "
         f"{counted(len(queue.after.active or ()), 'active job')} (IDs: {some(ids)})"
     )
-    severity, why, do = _recovery(queue, activity, commands)
+    severity, why, advice = _recovery(queue, activity, commands)
     causes = ["the worker stopped", "the worker lost its connection"]
     if timeline.completes_steadily(queue, activity):
         evidence += ". The only worker kept completing other jobs"
@@ -59,7 +59,7 @@ def _stalled(
             "the worker got an error when it stored the job's result or failure",
             "the processor moves its own job, or the lock is not being renewed",
         ]
-    elif activity.workers_of(queue.queue) or activity.has_unnamed_clients:
+    elif activity.get_workers(queue.queue) or activity.has_unnamed_clients:
         causes.append("the worker's event loop is blocked")
     yield Diagnosis(
         "jobs.stalled",
@@ -67,7 +67,7 @@ def _stalled(
         "active jobs have lost their lock",
         evidence,
         f"{why}\n{possible(causes)}",
-        NOT_NOW if memory.is_full(activity) else do,
+        NOT_NOW if memory.is_full(activity) else advice,
         now=True,
     )
 
@@ -76,7 +76,7 @@ def _unattended(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     """Yield a note on active jobs whose worker is not connected, while their locks still hold."""
     if isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave":
         return
-    if activity.workers_of(queue.queue) or activity.nameless_workers:
+    if activity.get_workers(queue.queue) or activity.nameless_workers:
         return
     active = set(queue.before.active or ()) & set(queue.after.active or ())
     if locked := active - queue.after.unlocked:
@@ -92,38 +92,40 @@ def _recovery(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> tuple[Severity, str, str]:
     """Return whether a worker will recover the stalled jobs: severity, reason and advice."""
-    workers, mark = activity.workers_of(queue.queue), queue.standstill.checked
+    workers, check_ttl = activity.get_workers(queue.queue), queue.standstill.checked
     library = library_of(queue, activity)
     oldest = max((math.inf if worker.age is None else worker.age for worker in workers), default=0)
-    if mark is not None and mark > LOCK_SECONDS:
-        when = "never expires" if mark == math.inf else f"expires in {lasting(mark)}"
+    if check_ttl is not None and check_ttl > LOCK_SECONDS:
+        expiry = "never expires" if check_ttl == math.inf else f"expires in {lasting(check_ttl)}"
         why = (
             "Workers skip the check for stalled jobs while the queue's stalled-check key exists, "
-            f"and that key {when}."
+            f"and that key {expiry}."
         )
-        unmark = on_key(commands, queue.queue, "del", "stalled-check")
-        lower = library.change("stalled_interval")
-        do = (
-            f"delete the key to allow the next check:\n  {unmark}\n"
-            f"Then restart the workers\n{capitalized(lower)}"
+        delete_command = on_key(commands, queue.queue, "del", "stalled-check")
+        option_advice = library.format_option_advice("stalled_interval")
+        advice = (
+            f"delete the key to allow the next check:\n  {delete_command}\n"
+            f"Then restart the workers\n{capitalized(option_advice)}"
         )
-        return Severity.SERIOUS, why, do
-    if workers and all(worker.blocks for worker in workers) and queue.has_lost_its_mark:
-        why, do = _checks_are_off(queue, library)
+        return Severity.SERIOUS, why, advice
+    if workers and all(worker.is_blocked for worker in workers) and queue.is_stalled_check_missing:
+        why, advice = _checks_are_off(queue, library)
         if oldest <= CHECK_SECONDS:  # A previous worker's key may have blocked the check.
             why = f"The workers have just started and may still recover these jobs. {why}"
-            do = f"wait a minute. If the jobs still have no lock, {do}"
-        return Severity.SERIOUS, why, do
-    worked = queue.history.last_work if queue.history else None
-    has_fetched = any(worker.has_fetched for worker in workers) or (worked or math.inf) < oldest - 1
-    if workers and not has_fetched and queue.has_lost_its_mark:
+            advice = f"wait a minute. If the jobs still have no lock, {advice}"
+        return Severity.SERIOUS, why, advice
+    last_work_age = queue.history.last_activity_age if queue.history else None
+    has_fetched = (
+        any(worker.has_fetched for worker in workers) or (last_work_age or math.inf) < oldest - 1
+    )
+    if workers and not has_fetched and queue.is_stalled_check_missing:
         why = (
             "Workers are connected, but they have not requested a job or checked for stalled "
             "jobs. Their second Redis connection may be hanging, which can happen after a node "
             "fails."
         )
         return Severity.SERIOUS, why, "restart the workers, unless they have only just started"
-    if workers or (mark is not None and activity.has_unnamed_clients):
+    if workers or (check_ttl is not None and activity.has_unnamed_clients):
         why = (
             f"A worker detects stalled jobs within two checks ({CHECK_SECONDS}s apart) and runs "
             "them again. Jobs that exceed maxStalledCount fail instead. By default that happens "
@@ -147,19 +149,19 @@ def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
         return f"{why}.", "restart the workers"
     if library.client == "bull":
         why += ". Their settings.stalledInterval option may be 0."
-        return why, library.change("stalled_interval")
+        return why, library.format_option_advice("stalled_interval")
     why += ". They have the skipStalledCheck option enabled"
-    do = "run at least one worker without skipStalledCheck"
+    advice = "run at least one worker without skipStalledCheck"
     if queue.after.major <= 1:
         why += ", or they use BullMQ 1, where only a QueueScheduler runs this check"
-        do += ". If you use BullMQ 1, run a QueueScheduler"
-    return f"{why}.", do
+        advice += ". If you use BullMQ 1, run a QueueScheduler"
+    return f"{why}.", advice
 
 
 def _head_start(job: Job, history: History, workers: Sequence[Client], uptime: int) -> float:
     """Return how many seconds before the oldest worker connected the job was fetched."""
-    fetched = [event.age for event in history.of_kind("active") if event.job == job.id]
-    predates_server = min(fetched, default=job.started or 0) > uptime
+    fetch_ages = [event.age for event in history.filter_events("active") if event.job == job.id]
+    predates_server = min(fetch_ages, default=job.started or 0) > uptime
     oldest = max(
         (math.inf if worker.age is None else worker.age for worker in workers), default=-math.inf
     )
@@ -172,25 +174,28 @@ def _locked(
     queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     """Yield a diagnosis for long-lived locks that predate every worker connection."""
-    long = [job for job in history.active if (job.lock or 0) > LOCK_SECONDS]
-    if not long or isinstance(activity.clients, Unseen):
+    long_locked_jobs = [job for job in history.active if (job.lock or 0) > LOCK_SECONDS]
+    if not long_locked_jobs or isinstance(activity.clients, Unseen):
         return
-    named = activity.workers_of(queue.queue)
-    workers, uptime = named or activity.workers.get("", ()), activity.number("uptime_in_seconds")
-    leads = {job: _head_start(job, history, workers, uptime) for job in long}
+    named_workers = activity.get_workers(queue.queue)
+    workers, uptime = (
+        named_workers or activity.workers.get("", ()),
+        activity.get_info_number("uptime_in_seconds"),
+    )
+    leads = {job: _head_start(job, history, workers, uptime) for job in long_locked_jobs}
     # Ages are whole seconds, so a replacement that starts at once looks like the first worker.
-    is_clear = any(lead > 1 for lead in leads.values())
-    jobs = [job for job, lead in leads.items() if lead > (1 if is_clear else -SAME_TIME_SECONDS)]
+    is_certain = any(lead > 1 for lead in leads.values())
+    jobs = [job for job, lead in leads.items() if lead > (1 if is_certain else -SAME_TIME_SECONDS)]
     if not jobs:
         return
     longest = max(job.lock or 0 for job in jobs)
-    until = "with no expiry" if longest == math.inf else f"for up to another {lasting(longest)}"
+    expiry = "with no expiry" if longest == math.inf else f"for up to another {lasting(longest)}"
     evidence = (
-        f"{queue.name}: {jobs_are(len(jobs))} locked {until} ({some(job.id for job in jobs)})"
+        f"{queue.name}: {jobs_are(len(jobs))} locked {expiry} ({some(job.id for job in jobs)})"
     )
     locks = (queue.queue.key(f"{job.id}:lock") for job in jobs)
     unlock = commands.redis("del", *locks, db=queue.queue.db)
-    if not is_clear:
+    if not is_certain:
         yield (
             f"{evidence}. No worker connection is older than these locks, so the worker that "
             "picked up the jobs may have been replaced. Only if that worker is gone, delete the "
@@ -198,20 +203,20 @@ def _locked(
             f"  {unlock}"
         )
         return
-    lower = library_of(queue, activity).change("shorter_lock")
-    newer = "Every current worker connected after these jobs were picked up"
+    option_advice = library_of(queue, activity).format_option_advice("shorter_lock")
+    worker_note = "Every current worker connected after these jobs were picked up"
     yield Diagnosis(
         "jobs.locked",
         Severity.SERIOUS,
         "active jobs are locked by a worker that appears to be gone",
-        f"{evidence}. {newer if named else 'No worker is connected'}",
+        f"{evidence}. {worker_note if named_workers else 'No worker is connected'}",
         "A job is not considered stalled until its lock expires, so a long lockDuration delays "
         "recovery after a crash or restart. Sturdis cannot tell a replaced worker from a "
         "worker that only reconnected.",
         "only if the original worker is gone, delete the locks so that another worker can run "
         "the jobs (otherwise they will run twice):\n"
         f"  {unlock}\n"
-        f"{capitalized(lower)}",
+        f"{capitalized(option_advice)}",
         since=since(activity, max(job.started or 0 for job in jobs) or None),
     )
 
@@ -247,23 +252,23 @@ def _postponed(
 def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis if a client wrote a timestamp that is ahead of the server's clock."""
     jobs = history.jobs
-    by_producer = [job.added for job in jobs if not job.is_scheduled]
-    by_worker = [history.checked, *(job.started for job in jobs)]
-    for who, ages, effect in (
-        ("producer", by_producer, "That producer's delayed jobs start late by the same amount"),
+    producer_ages = [job.added for job in jobs if not job.is_scheduled]
+    worker_ages = [history.checked, *(job.started for job in jobs)]
+    for role, ages, effect in (
+        ("producer", producer_ages, "That producer's delayed jobs start late by the same amount"),
         (
             "worker",
-            by_worker,
+            worker_ages,
             "That worker starts delayed and scheduled jobs early by the same amount",
         ),
     ):
-        ahead = -min((age for age in ages if age is not None), default=0)
-        if ahead > CLOCK_SECONDS:
+        skew = -min((age for age in ages if age is not None), default=0)
+        if skew > CLOCK_SECONDS:
             yield Diagnosis(
                 "clients.clock",
                 Severity.MINOR,
-                f"a {who}'s clock is ahead of the server's",
-                f"{queue.name}: a {who} wrote a timestamp that is {lasting(ahead)} in the future",
+                f"a {role}'s clock is ahead of the server's",
+                f"{queue.name}: a {role} wrote a timestamp that is {lasting(skew)} in the future",
                 f"{effect}, unless the server's clock is wrong instead.",
                 "synchronize the clocks of your producers, workers and Redis server with NTP\n"
                 "Check the server's clock:\n"

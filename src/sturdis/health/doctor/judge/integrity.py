@@ -45,16 +45,18 @@ def report(problem: Problem, commands: Commands) -> Diagnosis | str:
     """Return a problem as a diagnosis, or as a note if it may be intended."""
     evidence = _seen(problem)
     steps = [
-        f"{note}:\n  {in_database(commands, problem.queue.db, ' '.join(words[:2]), *words[2:])}"
-        if words
+        f"{note}:\n  {in_database(commands, problem.queue.db, ' '.join(args[:2]), *args[2:])}"
+        if args
         else note
-        for words, note in problem.cure
+        for args, note in problem.fixes
     ]
     if problem.kind not in DIAGNOSES:
         return "\n".join((f"{evidence}. {problem.effect}", *map(capitalized, steps[:1])))
     name, severity, what = DIAGNOSES[problem.kind]
-    do = "\n".join((*steps[:1], *map(capitalized, steps[1:])))
-    return Diagnosis(name, severity, what, evidence, problem.effect, do, kind=problem.kind.value)
+    advice = "\n".join((*steps[:1], *map(capitalized, steps[1:])))
+    return Diagnosis(
+        name, severity, what, evidence, problem.effect, advice, kind=problem.kind.value
+    )
 
 
 def with_causes(
@@ -62,51 +64,53 @@ def with_causes(
 ) -> Diagnosis | str:
     """Return a problem as `report` does, with causes and advice refined by the queue's samples."""
     finding = report(problem, commands)
-    inapplicable = OR_IN_BULLMQ if queue.after.is_of_bull else ""
+    inapplicable = OR_IN_BULLMQ if queue.after.is_bull else ""
     if isinstance(finding, str):
         return finding.replace(inapplicable, "")
     finding = replace(finding, do=finding.do.replace(inapplicable, ""))
-    is_of_schedulers = problem.kind in (Kind.SCHEDULER_DEAD, Kind.SCHEDULER_OVERDUE)
-    if is_of_schedulers and problem.count == len(problem.examples):  # Samples can vary.
+    is_scheduler_problem = problem.kind in (Kind.SCHEDULER_DEAD, Kind.SCHEDULER_OVERDUE)
+    if is_scheduler_problem and problem.count == len(problem.examples):  # Samples can vary.
         finding = replace(finding, subjects=tuple(f"scheduler {name}" for name in problem.examples))
     if problem.kind is Kind.SCHEDULER_DEAD:
         return _dead_scheduler(finding, queue)
     if problem.kind is Kind.SCHEDULER_OVERDUE and queue.history:
-        late = [-job.due for job in queue.history.delayed if job.is_scheduled and job.due]
-        if max(late, default=0) > 0:
-            return replace(finding, since=since(activity, max(late)))
+        overdue_seconds = [
+            -job.due for job in queue.history.delayed if job.is_scheduled and job.due
+        ]
+        if max(overdue_seconds, default=0) > 0:
+            return replace(finding, since=since(activity, max(overdue_seconds)))
     if problem.kind is Kind.SCHEDULER_STRAY:
-        strays = (
+        stray_causes = (
             "the job's scheduler was removed or changed",
             (
                 "a retried or stalled job scheduled the next run twice, which can happen in older "
                 "versions"
             ),
         )
-        return replace(finding, why=f"{finding.why}\n{possible(strays)}")
+        return replace(finding, why=f"{finding.why}\n{possible(stray_causes)}")
     if problem.kind is not Kind.JOB_LOST:
         return finding
-    bounces = queue.after.is_of_bull and (queue.before.is_limited or queue.after.is_limited)
+    may_bounce_back = queue.after.is_bull and (queue.before.is_limited or queue.after.is_limited)
     causes = (
         (
-            bounces,
+            may_bounce_back,
             (
                 "limiter.bounceBack is set, which makes Bull drop every job that exceeds the rate "
                 "limit"
             ),
         ),
         (
-            queue.after.is_of_bull,
+            queue.after.is_bull,
             "queue.empty() was called, which also removes the next run of a repeatable job",
         ),
-        (activity.number("evicted_keys") > 0, "Redis evicted one of the queue's lists"),
+        (activity.get_info_number("evicted_keys") > 0, "Redis evicted one of the queue's lists"),
         (True, "a client deleted one of the queue's lists, or entries in it"),
     )
     why = f"{finding.why}\n{possible(cause for applies, cause in causes if applies)}"
-    do = finding.do
-    if bounces:  # Bull would drop the repaired jobs again
-        do = f"if the limiter has the bounceBack option, remove it first\n{capitalized(do)}"
-    return replace(finding, why=why, do=do)
+    advice = finding.do
+    if may_bounce_back:  # Bull would drop the repaired jobs again
+        advice = f"if the limiter has the bounceBack option, remove it first\n{capitalized(advice)}"
+    return replace(finding, why=why, do=advice)
 
 
 def blocked_schedulers(
@@ -132,15 +136,15 @@ def blocked_schedulers(
     others = list(problems)
     if len(names) == stopped.count:
         others.remove(stopped)
-    do = (
+    advice = (
         "first requeue or delete the unfinished jobs that are not in any state (see the "
         "jobs.orphaned finding)"
     )
     if len(jobs) == lost.count:  # otherwise a drop would delete other jobs too
         others.remove(lost)
         drop = queue_task(commands, "repair", queue.queue, "--lost-jobs", "drop")
-        do = f"delete the orphaned job to free its ID:\n  {drop}"
-    do += (
+        advice = f"delete the orphaned job to free its ID:\n  {drop}"
+    advice += (
         "\nThen upsert the scheduler again, for example by restarting one instance of your "
         "application"
     )
@@ -148,19 +152,19 @@ def blocked_schedulers(
         "A scheduler cannot add its next job while a job with the same ID exists. Running the "
         "existing job does not restart the scheduler."
     )
-    release = queue.after.release if queue.after.major else ""
-    for defect in releases.with_symptom(release, releases.Symptom.UNLISTED_NEXT_JOB):
-        why += f" BullMQ {release} has a known bug: {defect.what} ({defect.reference})."
-        do += f"\nUpgrade BullMQ to {defect.better} or later, or this may happen again"
+    version = queue.after.release if queue.after.major else ""
+    for bug in releases.with_symptom(version, releases.Symptom.UNLISTED_NEXT_JOB):
+        why += f" BullMQ {version} has a known bug: {bug.what} ({bug.reference})."
+        advice += f"\nUpgrade BullMQ to {bug.better} or later, or this may happen again"
     evidence = f"{queue.queue}: no next job for {listed(sorted(names), SHOWN)}"
     evidence += f". Unfinished jobs that are not in any state: {listed(jobs, SHOWN)}"
     name, severity, what = DIAGNOSES[Kind.SCHEDULER_DEAD]
-    return [Diagnosis(name, severity, what, evidence, why, do, kind=stopped.kind.value)], others
+    return [Diagnosis(name, severity, what, evidence, why, advice, kind=stopped.kind.value)], others
 
 
 def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
-    merged = queue.history.of_kind("deduplicated", "debounced") if queue.history else ()
-    if jobs := {event.job for event in merged if is_scheduled(event.job)}:
+    dedup_events = queue.history.filter_events("deduplicated", "debounced") if queue.history else ()
+    if jobs := {event.job for event in dedup_events if is_scheduled(event.job)}:
         finding = replace(
             finding,
             seen=f"{finding.seen}. A new job was dropped as a duplicate of {some(jobs)}",
@@ -172,8 +176,8 @@ def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
         )
     if queue.after.legacy:
         # A repair needs the scheduler's last job, which has usually been removed.
-        legacy = "restart the application, so that it adds its repeatable jobs again"
-        return replace(finding, do=f"{legacy}\n{OTHERWISE}\n{capitalized(finding.do)}")
+        restart_step = "restart the application, so that it adds its repeatable jobs again"
+        return replace(finding, do=f"{restart_step}\n{OTHERWISE}\n{capitalized(finding.do)}")
     return finding
 
 
@@ -192,7 +196,7 @@ def idle_groups(
     if queue.after.is_paused or any(sample.counts.get("active") for sample in samples):
         return
     maxed = queue.history.limits.maxed_groups if queue.history else 0
-    has_workers = bool(activity.workers_of(queue.queue)) or queue.after.is_checked
+    has_workers = bool(activity.get_workers(queue.queue)) or queue.after.is_checked
     if has_workers and not maxed:
         return
     evidence, causes = f"{_seen(problem)}. No job is active", []

@@ -60,7 +60,7 @@ def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Di
     """Yield per-queue diagnoses for the problems that appear in both samples."""
     for queue, finding in _findings(activity, commands):
         if isinstance(finding, Diagnosis):
-            yield finding.about(queue)
+            yield finding.with_queue(queue)
     yield from connections.diagnose_timeouts(activity)
     yield from (
         finding for finding in load.diagnose(activity, commands) if isinstance(finding, Diagnosis)
@@ -83,7 +83,7 @@ def next_steps(activity: ServerActivity | Unseen, commands: Commands) -> tuple[s
 
 def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]:
     """Return notes on behaviour of the queues that is unusual but may be intended."""
-    queues = activity.seen_queues
+    queues = activity.visible_queues
     notes: list[str] = []
     finding_ids: dict[Queue, set[str]] = {}
     for queue, finding in _findings(activity, commands):
@@ -91,16 +91,18 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
             notes.append(finding)
         else:
             finding_ids.setdefault(queue, set()).add(finding.id)
-    left = {queue.queue for queue in abandoned.unused_queues(activity)}
-    used = [queue for queue in queues if queue.queue not in left or queue.failed_jobs]
-    notes += failed.notes(used, finding_ids, commands)
+    unused_queues = {queue.queue for queue in abandoned.unused_queues(activity)}
+    active_queues = [
+        queue for queue in queues if queue.queue not in unused_queues or queue.failed_jobs
+    ]
+    notes += failed.notes(active_queues, finding_ids, commands)
     notes += mixed_workers.second_workers(queues, activity)
     notes += restarts.notes(activity, commands)
     is_empty = activity.coverage.is_complete and not any(queue.after.counter for queue in queues)
     if activity.flushes and is_empty:
         if not _has_had_queues(activity):  # Otherwise reported as `keys.flushed`.
-            emptied = f"this server has no queues, and a client has run {_flush_calls(activity)}"
-            notes.append(sentences(emptied, RESTORE_FIRST))
+            flush_note = f"this server has no queues, and a client has run {_flush_calls(activity)}"
+            notes.append(sentences(flush_note, RESTORE_FIRST))
     elif not restarts.is_unused(activity):
         notes += connections.missing_producers(activity)
     notes += (finding for finding in load.diagnose(activity, commands) if isinstance(finding, str))
@@ -111,10 +113,10 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
 
 def is_only_paused(activity: ServerActivity) -> bool:
     """Return whether all legacy-format keys are just the normal pause of Bull or BullMQ 1 to 5."""
-    queues = activity.seen_queues
+    queues = activity.visible_queues
     older = [queue.after for queue in queues if queue.after.older]
     return bool(older) and all(
-        sample.is_paused and (sample.is_of_bull or sample.major in range(1, 6)) for sample in older
+        sample.is_paused and (sample.is_bull or sample.major in range(1, 6)) for sample in older
     )
 
 
@@ -123,22 +125,22 @@ def _findings(
 ) -> Iterator[tuple[Queue, Diagnosis | str]]:
     """Yield the diagnoses and notes of all queues."""
     problems: dict[Queue, list[Problem]] = {}
-    summarized = {queue.queue for queue in abandoned.unused_queues(activity)}
+    unused_queues = {queue.queue for queue in abandoned.unused_queues(activity)}
     for problem in activity.check.problems if isinstance(activity.check, KeyCheck) else ():
-        if problem.kind is not Kind.QUEUE_ABANDONED or problem.queue not in summarized:
+        if problem.kind is not Kind.QUEUE_ABANDONED or problem.queue not in unused_queues:
             problems.setdefault(problem.queue, []).append(problem)
-    for queue in activity.seen_queues:
-        own_problems = problems.pop(queue.queue, [])
+    for queue in activity.visible_queues:
+        queue_problems = problems.pop(queue.queue, [])
         if not queue.is_examined:
             continue
-        findings = _of_queue(queue, own_problems, activity, commands)
+        findings = _of_queue(queue, queue_problems, activity, commands)
         for finding in expected.obey(findings, queue, activity, commands):
             if isinstance(finding, Diagnosis):
                 yield queue.queue, defects.with_defects(finding, queue, activity)
             else:
                 yield queue.queue, finding
-    for name, left in problems.items():
-        yield from ((name, integrity.report(problem, commands)) for problem in left)
+    for name, remaining_problems in problems.items():
+        yield from ((name, integrity.report(problem, commands)) for problem in remaining_problems)
 
 
 def _of_queue(
@@ -147,43 +149,57 @@ def _of_queue(
     kinds = {problem.kind for problem in problems}
     is_displaced = not kinds.isdisjoint((Kind.JOB_DISPLACED, Kind.JOB_CONFLICT))
     # Workers only connect to the master. With keyPrefix, their names and lock keys differ.
-    sees_workers = activity.after.get("role") != "slave" and not is_displaced
-    if not sees_workers:
+    can_see_workers = activity.after.get("role") != "slave" and not is_displaced
+    if not can_see_workers:
         logger.debug("%s: workers are not checked on a replica, or with keyPrefix", queue.name)
-    flow = list(_of_flow(queue, activity, commands)) if sees_workers else []
-    if sees_workers and (crashing := crashes.diagnose(queue, activity, commands)):
-        diagnoses = (item for item in flow if isinstance(item, Diagnosis))
-        flow = [crashing, *(item for item in diagnoses if item.id not in CRASH_SYMPTOMS)]
-    ended = list(outcomes.diagnose(queue, activity, commands))
-    flow = _one_stall(flow, ended)
+    throughput = list(_of_flow(queue, activity, commands)) if can_see_workers else []
+    if can_see_workers and (crash_loop := crashes.diagnose(queue, activity, commands)):
+        diagnoses = (item for item in throughput if isinstance(item, Diagnosis))
+        throughput = [crash_loop, *(item for item in diagnoses if item.id not in CRASH_SYMPTOMS)]
+    outcome_findings = list(outcomes.diagnose(queue, activity, commands))
+    throughput = _one_stall(throughput, outcome_findings)
     if Kind.KEY_TYPE not in kinds:
-        yield from flow
-    yield from ended
+        yield from throughput
+    yield from outcome_findings
     yield from misuse.diagnose(queue, activity)
     yield from connections.uneven_workers(queue, activity)
     blocked, problems = integrity.blocked_schedulers(problems, queue, commands)
-    checked: list[Diagnosis | str] = [*blocked]
+    key_findings: list[Diagnosis | str] = [*blocked]
     for problem in problems:
-        if problem.kind is Kind.JOB_GROUPED and sees_workers:
+        if problem.kind is Kind.JOB_GROUPED and can_see_workers:
             idle = list(integrity.idle_groups(problem, queue, activity, commands))
-            checked += idle or [integrity.report(problem, commands)]
-        elif problem.kind is not Kind.SCHEDULER_OVERDUE or not flow:  # Cause not yet reported.
-            checked.append(integrity.with_causes(problem, queue, activity, commands))
-    yield from checked
+            key_findings += idle or [integrity.report(problem, commands)]
+        elif (
+            problem.kind is not Kind.SCHEDULER_OVERDUE or not throughput
+        ):  # Cause not yet reported.
+            key_findings.append(integrity.with_causes(problem, queue, activity, commands))
+    yield from key_findings
     if Kind.KEY_TYPE in kinds:  # the probable cause goes first
-        yield from map(_after_wrong_type, flow)
-    known = {finding.id for finding in checked if isinstance(finding, Diagnosis)}
+        yield from map(_after_wrong_type, throughput)
+    reported_ids = {finding.id for finding in key_findings if isinstance(finding, Diagnosis)}
     if is_displaced:
-        known.add("jobs.missing")
-    sampled = (*_counter(queue, commands), *_misplaced(queue, activity, commands), *_legacy(queue))
-    yield from (finding for finding in sampled if finding.id not in known)
+        reported_ids.add("jobs.missing")
+    sample_findings = (
+        *_counter(queue, commands),
+        *_misplaced(queue, activity, commands),
+        *_legacy(queue),
+    )
+    yield from (finding for finding in sample_findings if finding.id not in reported_ids)
 
 
-def _one_stall(flow: list[Diagnosis | str], ended: list[Diagnosis | str]) -> list[Diagnosis | str]:
+def _one_stall(
+    findings: list[Diagnosis | str], outcome_findings: list[Diagnosis | str]
+) -> list[Diagnosis | str]:
     """Drop a minor `jobs.stalled` finding if `jobs.stalling` already covers the queue."""
-    present = {item.id for item in ended if isinstance(item, Diagnosis) and item.is_wrong_now}
-    symptom = ("jobs.stalled", Severity.MINOR) if "jobs.stalling" in present else None
-    return [item for item in flow if isinstance(item, str) or (item.id, item.severity) != symptom]
+    active_ids = {
+        item.id
+        for item in outcome_findings
+        if isinstance(item, Diagnosis) and item.is_active_problem
+    }
+    symptom = ("jobs.stalled", Severity.MINOR) if "jobs.stalling" in active_ids else None
+    return [
+        item for item in findings if isinstance(item, str) or (item.id, item.severity) != symptom
+    ]
 
 
 def _after_wrong_type(finding: Diagnosis | str) -> Diagnosis | str:
@@ -201,37 +217,40 @@ def _of_flow(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     """Explain why a queue is stuck or slow, reporting root causes instead of symptoms."""
-    holding = list(held.diagnose(queue, activity, commands))
+    blocked_findings = list(held.diagnose(queue, activity, commands))
     why = waiting.explain(queue, activity, commands)
     is_locked = any(
-        isinstance(finding, Diagnosis) and finding.id == "jobs.locked" for finding in holding
+        isinstance(finding, Diagnosis) and finding.id == "jobs.locked"
+        for finding in blocked_findings
     )
     if is_locked and isinstance(why, Diagnosis) and why.id == "workers.busy":
         logger.debug("%s on %s: not reported, because jobs.locked explains it", why.id, queue.name)
         why = None
-    overlong = [] if is_locked else list(trends.overlong(queue, commands, activity))
+    long_job_findings = [] if is_locked else list(trends.overlong(queue, commands, activity))
     if isinstance(why, Diagnosis):
         yield why
-        yield from (finding for finding in overlong if isinstance(finding, Diagnosis))
+        yield from (finding for finding in long_job_findings if isinstance(finding, Diagnosis))
     else:
-        hangs = queue.stands_still and any(isinstance(finding, Diagnosis) for finding in overlong)
-        if not (hangs or is_locked):
+        is_hung = queue.is_stuck and any(
+            isinstance(finding, Diagnosis) for finding in long_job_findings
+        )
+        if not (is_hung or is_locked):
             backlog = trends.backlog(queue, activity, commands)
             why = backlog if isinstance(backlog, Diagnosis) else why or backlog
-        if why and not (hangs and not queue.is_at_concurrency):
+        if why and not (is_hung and not queue.is_at_concurrency):
             yield why
-        yield from overlong
+        yield from long_job_findings
         yield from trends.starved(queue, commands, activity)
         yield from mixed_workers.odd_ones(queue, activity)
-    yield from holding
+    yield from blocked_findings
 
 
 def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis if scripts are failing, or failed earlier and a queue is stuck."""
     before, after = activity.script_errors
-    queues = activity.seen_queues
+    queues = activity.visible_queues
     wrong_type = replies.errors(activity.after, "WRONGTYPE")
-    is_stopped = any(queue.stands_still and not queue.after.is_worked_on for queue in queues)
+    is_stopped = any(queue.is_stuck and not queue.after.is_processing for queue in queues)
     if not queues or not (after > before or (after and wrong_type and is_stopped)):
         return
     causes = ["different versions of BullMQ or Bull use the same queue"]
@@ -262,15 +281,15 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
 
 def _has_had_queues(activity: ServerActivity) -> bool:
     """Return whether the server has queues, or its command statistics show that it had some."""
-    if activity.seen_queues or activity.listened_to:
+    if activity.visible_queues or activity.queues_with_workers:
         return True
 
     def was_called(*names: str) -> bool:
         return replies.calls(activity.after, *names) > 0
 
     # Adding a job allocates an ID, writes the hash, enqueues the ID and emits an event.
-    steps_of_add = (("incr",), ("hmset",), ("lpush", "rpush", "zadd"), ("xadd", "publish"))
-    has_added = all(was_called(*names) for names in steps_of_add)
+    add_commands = (("incr",), ("hmset",), ("lpush", "rpush", "zadd"), ("xadd", "publish"))
+    has_added = all(was_called(*names) for names in add_commands)
     return was_called("eval", "evalsha") and (has_added or was_called("bzpopmin", "brpoplpush"))
 
 
@@ -288,8 +307,8 @@ def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     evidence = f"clients ran {_flush_calls(activity)} since the server's statistics were last reset"
     if not activity.queues and activity.coverage.is_complete:
         evidence += ". The server had queues before, and none is left"
-    queues = activity.seen_queues
-    has_bullmq = any(not queue.after.is_of_bull for queue in queues)
+    queues = activity.visible_queues
+    has_bullmq = any(not queue.after.is_bull for queue in queues)
     has_bull = bool(queues) or "cmdstat_publish" in activity.after
     is_bull = has_bull and not has_bullmq and "cmdstat_xadd" not in activity.after
     schedules = (
@@ -316,14 +335,14 @@ def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
 
 def _counter(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
     highest = max(queue.before.highest, queue.after.highest)
-    behind = highest - queue.after.counter
-    if behind <= 0:
+    lag = highest - queue.after.counter
+    if lag <= 0:
         return
     causes = (
         "a restore or a power failure set the counter back",
         "the counter was deleted or evicted",
     )
-    advance = on_key(commands, queue.queue, "incrby", "id", str(behind + SPARE_IDS))
+    advance = on_key(commands, queue.queue, "incrby", "id", str(lag + SPARE_IDS))
     yield Diagnosis(
         "ids.behind",
         Severity.CRITICAL,
@@ -370,7 +389,7 @@ def _misplaced(
 
 
 def _legacy(queue: QueueSamples) -> Iterator[Diagnosis]:
-    if not queue.after.legacy or queue.after.is_of_bull:
+    if not queue.after.legacy or queue.after.is_bull:
         return
     examples = ", ".join(map(printable, queue.after.legacy[:2]))
     yield Diagnosis(

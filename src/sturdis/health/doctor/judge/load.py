@@ -154,18 +154,22 @@ def cpu_share(load: Load) -> float:
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis | str]:
     """Yield a diagnosis for wasteful load, and a note for load that may be legitimate."""
     load = activity.load
-    if load is None or load.seconds <= 0 or not (activity.seen_queues or activity.listened_to):
+    if (
+        load is None
+        or load.seconds <= 0
+        or not (activity.visible_queues or activity.queues_with_workers)
+    ):
         return
-    used = usage(load)
+    costs = usage(load)
     cause = (
-        _limiter_load(load, used, activity)
-        or _spinning(load, used, activity)
-        or _costly(load, used, activity, commands)
+        _limiter_load(load, costs, activity)
+        or _spinning(load, costs, activity)
+        or _costly(load, costs, activity, commands)
     )
-    yield from [cause] if cause else _explained(load, used, activity)
-    for blocking in _blocking(load, activity, commands):
-        if not isinstance(cause, Diagnosis) or blocking.place != cause.place:
-            yield blocking
+    yield from [cause] if cause else _explained(load, costs, activity)
+    for diagnosis in _blocking(load, activity, commands):
+        if not isinstance(cause, Diagnosis) or diagnosis.place != cause.place:
+            yield diagnosis
 
 
 def _defers_jobs(queue: QueueSamples) -> bool:
@@ -175,22 +179,22 @@ def _defers_jobs(queue: QueueSamples) -> bool:
     before, after = (sample.counts.get("delayed", 0) for sample in (queue.before, queue.after))
     # A limiter with a groupKey has other keys, so only the moved jobs show it.
     has_moved = after - before > queue.after.counter - queue.before.counter + SPINNING
-    return queue.after.is_of_bull and after > 0 and (queue.after.is_limited or has_moved)
+    return queue.after.is_bull and after > 0 and (queue.after.is_limited or has_moved)
 
 
 def _limiter_load(
-    load: Load, used: Mapping[str, Usage], activity: ServerActivity
+    load: Load, costs: Mapping[str, Usage], activity: ServerActivity
 ) -> Diagnosis | str | None:
     """Diagnose jobs that are fetched only to be delayed. Return a note if CPU usage is low."""
-    limited = [queue for queue in activity.seen_queues if _defers_jobs(queue)]
+    limited_queues = [queue for queue in activity.visible_queues if _defers_jobs(queue)]
     # Every fetched job is removed from `active` with LREM, but only jobs that run are locked with
     # SET.
-    fetched = min(_calls(used, "lrem"), _calls(used, "rpoplpush", *WORKERS_WAIT_IN))
-    deferred = fetched - _calls(used, "set")
-    if not limited or deferred < SPINNING * load.seconds or 2 * deferred < fetched:
+    fetched = min(_calls(costs, "lrem"), _calls(costs, "rpoplpush", *WORKERS_WAIT_IN))
+    deferred = fetched - _calls(costs, "set")
+    if not limited_queues or deferred < SPINNING * load.seconds or 2 * deferred < fetched:
         return None
-    queue = max(limited, key=lambda queue: queue.before.waiting - queue.after.waiting)
-    rate = sum(command.calls for command in used.values()) / load.seconds
+    queue = max(limited_queues, key=lambda queue: queue.before.waiting - queue.after.waiting)
+    rate = sum(command.calls for command in costs.values()) / load.seconds
     evidence = (
         f"{queue.name}: the rate limiter is moving {deferred / load.seconds:,.0f} jobs per second "
         f"to the delayed state. The server used {cpu_share(load):.0%} of a CPU core for "
@@ -208,37 +212,37 @@ def _limiter_load(
         "add jobs in smaller batches, or upgrade to BullMQ 3 or later, where rate-limited jobs "
         "stay in the waiting state\n"
         "Run only as many workers as the allowed rate needs. Extra workers only add load",
-    ).about(queue.queue)
+    ).with_queue(queue.queue)
 
 
-def _calls(used: Mapping[str, Usage], *names: str) -> int:
-    return sum(used[name].calls for name in names if name in used)
+def _calls(costs: Mapping[str, Usage], *names: str) -> int:
+    return sum(costs[name].calls for name in names if name in costs)
 
 
-def _moves(used: Mapping[str, Usage]) -> int:
+def _moves(costs: Mapping[str, Usage]) -> int:
     """Estimate how many jobs were added (INCR of the ID) or finished (LREM from `active`)."""
-    return _calls(used, "incr", "lrem")
+    return _calls(costs, "incr", "lrem")
 
 
 def _readers(activity: ServerActivity) -> int:
-    return sum(client.has_fetched for client in activity.seen_clients)
+    return sum(client.has_fetched for client in activity.visible_clients)
 
 
 def _restless(activity: ServerActivity) -> list[Queue]:
     """Return the queues with a worker whose current read is less than a second old."""
     return [
         queue
-        for queue in activity.listened_to
-        if any(worker.has_fetched and not worker.idle for worker in activity.workers_of(queue))
+        for queue in activity.queues_with_workers
+        if any(worker.has_fetched and not worker.idle for worker in activity.get_workers(queue))
     ]
 
 
-def _spinning(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -> Diagnosis | None:
-    fetches = max(_calls(used, "rpoplpush"), _calls(used, *WORKERS_WAIT_IN))
+def _spinning(load: Load, costs: Mapping[str, Usage], activity: ServerActivity) -> Diagnosis | None:
+    fetches = max(_calls(costs, "rpoplpush"), _calls(costs, *WORKERS_WAIT_IN))
     rate, readers = fetches / load.seconds, _readers(activity)
-    if not readers or rate < max(SPINNING, SPINNING_EACH * readers) or 20 * _moves(used) > fetches:
+    if not readers or rate < max(SPINNING, SPINNING_EACH * readers) or 20 * _moves(costs) > fetches:
         return None
-    restless = _restless(activity)
+    polling_queues = _restless(activity)
     causes = (
         "drainDelay is very small (the unit is seconds)",
         "the application calls getNextJob() in a loop",
@@ -249,7 +253,7 @@ def _spinning(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -
         Severity.SERIOUS if cpu_share(load) >= BUSY_SHARE else Severity.MINOR,
         "workers are polling for jobs in a tight loop",
         f"{rate:.0f} requests per second found no job, and the server used {cpu_share(load):.0%} "
-        f"of a CPU core. The workers of {some(map(str, restless)) or 'at least one queue'} wait "
+        f"of a CPU core. The workers of {some(map(str, polling_queues)) or 'at least one queue'} wait "
         "less than a second between requests",
         "An idle worker normally polls every 5s, because a new job wakes it immediately.\n"
         f"{possible(causes)}",
@@ -257,21 +261,23 @@ def _spinning(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -
         f"{OTHERWISE}\n"
         "Synchronize the workers' clocks, and run the same library version everywhere",
     )
-    return diagnosis.about(restless[0]) if len(restless) == 1 else diagnosis
+    return diagnosis.with_queue(polling_queues[0]) if len(polling_queues) == 1 else diagnosis
 
 
 def _costly(
-    load: Load, used: Mapping[str, Usage], activity: ServerActivity, commands: Commands
+    load: Load, costs: Mapping[str, Usage], activity: ServerActivity, commands: Commands
 ) -> Diagnosis | None:
     """Return a diagnosis if one slow command accounts for much of the server's CPU time."""
-    known = [(name, feature) for feature in FEATURES for name in feature.commands if name in used]
-    if not known:
+    candidates = [
+        (name, feature) for feature in FEATURES for name in feature.commands if name in costs
+    ]
+    if not candidates:
         return None
-    name, feature = max(known, key=lambda pair: used[pair[0]].seconds)
-    share, longest = cpu_share(load), _longest(feature, activity)
-    calls, seconds = used[name]
+    name, feature = max(candidates, key=lambda pair: costs[pair[0]].seconds)
+    share, longest_queue = cpu_share(load), _longest(feature, activity)
+    calls, seconds = costs[name]
     cpu_seconds = share * load.seconds
-    if longest:  # Returning the list takes a script several times longer.
+    if longest_queue:  # Returning the list takes a script several times longer.
         is_cause = share >= COSTLY_SHARE and seconds >= cpu_seconds / 10
     else:
         is_cause = share >= BUSY_SHARE and seconds >= cpu_seconds / 2
@@ -282,14 +288,16 @@ def _costly(
         f"{calls / load.seconds:.0f} times per second, taking {1000 * seconds / calls:.1f}ms per "
         "call"
     )
-    logged = [entry for entry in load.slow if entry.command == name and entry.age < RECENT_SECONDS]
-    queue = next(filter(None, (_queue_of(entry, activity) for entry in logged)), None)
+    slow_entries = [
+        entry for entry in load.slow if entry.command == name and entry.age < RECENT_SECONDS
+    ]
+    queue = next(filter(None, (_queue_of(entry, activity) for entry in slow_entries)), None)
     if queue is not None:
         evidence += f". The slow log shows calls on keys of {queue}"
-    elif longest:
-        queue = longest.queue
+    elif longest_queue:
+        queue = longest_queue.queue
         evidence += (
-            f". The calls are probably for {queue}, which has {_jobs(feature, longest):,} jobs to "
+            f". The calls are probably for {queue}, which has {_jobs(feature, longest_queue):,} jobs to "
             "search"
         )
     return _diagnosis(
@@ -302,14 +310,16 @@ def _jobs(feature: Feature, queue: QueueSamples) -> int:
 
 
 def _longest(feature: Feature, activity: ServerActivity) -> QueueSamples | None:
-    queues = [queue for queue in activity.seen_queues if _jobs(feature, queue) >= LONG_LIST]
+    queues = [queue for queue in activity.visible_queues if _jobs(feature, queue) >= LONG_LIST]
     return max(queues, key=lambda queue: _jobs(feature, queue), default=None)
 
 
 def _queue_of(entry: SlowCommand, activity: ServerActivity) -> Queue | None:
     """Return the queue of an entry's key. SLOWLOG does not record the database."""
     bases = {queue.base for queue in holding(entry.key.encode())}
-    return next((queue.queue for queue in activity.seen_queues if queue.queue.base in bases), None)
+    return next(
+        (queue.queue for queue in activity.visible_queues if queue.queue.base in bases), None
+    )
 
 
 def _diagnosis(
@@ -319,18 +329,18 @@ def _diagnosis(
         f"{feature.why} While these commands run, all other clients are blocked, and job locks "
         "may expire."
     )
-    do = feature.do
+    advice = feature.do
     if "waiting" in feature.states and feature is not SCRIPT:
-        do += (
+        advice += (
             "\nRun more workers until the backlog is small, because the cost grows with the backlog"
         )
     if queue is not None:
-        do += (
+        advice += (
             "\nCheck how many jobs the queue has in each state:\n"
             f"  {queue_task(commands, 'show', queue)}"
         )
-    diagnosis = Diagnosis("load.costly", Severity.SERIOUS, what, evidence, why, do)
-    return diagnosis if queue is None else diagnosis.about(queue)
+    diagnosis = Diagnosis("load.costly", Severity.SERIOUS, what, evidence, why, advice)
+    return diagnosis if queue is None else diagnosis.with_queue(queue)
 
 
 def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
@@ -366,36 +376,39 @@ def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Itera
         yield replace(diagnosis, since=since(activity, entries[-1].age))
 
 
-def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -> Iterator[str]:
+def _explained(load: Load, costs: Mapping[str, Usage], activity: ServerActivity) -> Iterator[str]:
     """Yield a note about possibly intentional load from jobs, polling or idle workers."""
     share = cpu_share(load)
-    ours = _calls(used, "info")
-    rate = (sum(command.calls for command in used.values()) - ours) / load.seconds
+    info_calls = _calls(costs, "info")
+    rate = (sum(command.calls for command in costs.values()) - info_calls) / load.seconds
     # Each read of an idle worker is followed by a script of about ten commands.
-    is_polling = 20 * _calls(used, *WORKERS_WAIT_IN) >= rate * load.seconds
+    is_polling = 20 * _calls(costs, *WORKERS_WAIT_IN) >= rate * load.seconds
     if share >= BUSY_SHARE:
-        inner = sorted(used.keys() - set(SCRIPT.commands), key=lambda name: -used[name].seconds)
+        top_commands = sorted(
+            costs.keys() - set(SCRIPT.commands), key=lambda name: -costs[name].seconds
+        )
         evidence = f"the server used {share:.0%} of a CPU core for {rate:,.0f} commands per second"
-        counter = {
-            queue.name: queue.after.counter - queue.before.counter for queue in activity.seen_queues
+        added_by_queue = {
+            queue.name: queue.after.counter - queue.before.counter
+            for queue in activity.visible_queues
         }
-        added = sum(max(0, jobs) for jobs in counter.values())
-        if 100 * _moves(used) < rate * load.seconds:
-            top = ", ".join(name.upper() for name in inner[:3])
+        added = sum(max(0, jobs) for jobs in added_by_queue.values())
+        if 100 * _moves(costs) < rate * load.seconds:
+            top = ", ".join(name.upper() for name in top_commands[:3])
             yield (
                 f"{evidence} (mostly {printable(top)}), but few jobs were added or finished. "
                 "Either a client is polling with calls such as getJobCounts(), getJobs() or "
                 "getState(), or another application is using the server"
             )
         elif added:
-            name = max(counter, key=counter.__getitem__)
-            yield f"{evidence}. {counter[name] / added:.0%} of the new jobs were added to {name}"
-        elif busy := [
-            queue.name for queue in activity.seen_queues if queue.after.counts.get("active")
+            name = max(added_by_queue, key=added_by_queue.__getitem__)
+            yield f"{evidence}. {added_by_queue[name] / added:.0%} of the new jobs were added to {name}"
+        elif busy_queues := [
+            queue.name for queue in activity.visible_queues if queue.after.counts.get("active")
         ]:
-            yield f"{evidence}. Workers are processing jobs in {some(busy)}"
-    elif is_polling and rate >= IDLE_COMMANDS and not _moves(used):
-        yield _idle_note(rate, _calls(used, *WORKERS_WAIT_IN) / load.seconds, activity)
+            yield f"{evidence}. Workers are processing jobs in {some(busy_queues)}"
+    elif is_polling and rate >= IDLE_COMMANDS and not _moves(costs):
+        yield _idle_note(rate, _calls(costs, *WORKERS_WAIT_IN) / load.seconds, activity)
 
 
 def _idle_note(commands: float, reads: float, activity: ServerActivity) -> str:
@@ -405,9 +418,9 @@ def _idle_note(commands: float, reads: float, activity: ServerActivity) -> str:
         "no jobs were added or finished during the sample, but idle workers generate about "
         f"{daily:,.0f} commands per day"
     )
-    if reads > 2 * _readers(activity) and (restless := _restless(activity)):
+    if reads > 2 * _readers(activity) and (polling_queues := _restless(activity)):
         return (
-            f"{evidence}. The workers of {some(map(str, restless))} poll {reads:.0f} times per "
+            f"{evidence}. The workers of {some(map(str, polling_queues))} poll {reads:.0f} times per "
             "second.\n"
             "Set their drainDelay to 5 or more (the unit is seconds). This does not delay jobs, "
             "because a new job wakes a worker immediately"

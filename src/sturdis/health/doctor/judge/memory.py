@@ -50,14 +50,14 @@ FULL_PERCENT = 95
 
 def is_full(activity: ServerActivity) -> bool:
     """Return whether memory is full: a worker that starts now cannot fetch jobs."""
-    limit = activity.number("maxmemory")
+    limit = activity.get_info_number("maxmemory")
     return bool(limit) and 100 * counted_memory(activity.after) >= FULL_PERCENT * limit
 
 
 def used(activity: ServerActivity) -> str:
     """Describe how much of maxmemory is in use: `38.2 MiB of 38.4 MiB`."""
-    counted = counted_memory(activity.after)
-    return f"{human_bytes(counted)} of {human_bytes(activity.number('maxmemory'))}"
+    used_bytes = counted_memory(activity.after)
+    return f"{human_bytes(used_bytes)} of {human_bytes(activity.get_info_number('maxmemory'))}"
 
 
 def deletable(shares: Sequence[MemoryShare]) -> list[tuple[Queue, MemoryShare]]:
@@ -72,7 +72,7 @@ def deletable(shares: Sequence[MemoryShare]) -> list[tuple[Queue, MemoryShare]]:
 
 def with_shares(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
     """Append the largest memory consumers to a diagnosis's evidence."""
-    buffers = human_bytes(activity.number("mem_clients_normal"))
+    buffers = human_bytes(activity.get_info_number("mem_clients_normal"))
     ratio = activity.after.get("mem_fragmentation_ratio", "?")
     lines = [diagnosis.seen, *map(_line, _largest(activity)[:SHOWN])]
     lines += (f"client buffers: {buffers}", f"fragmentation ratio: {ratio}", activity.skipped)
@@ -81,8 +81,8 @@ def with_shares(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
 
 def with_retention(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
     """Append retention advice, since maxmemory alone only turns growth into refused writes."""
-    large = [share for share in _largest(activity)[:SHOWN] if share.size >= GROWN_BYTES]
-    steps = (step for share in large for step in _stop_growth(share, activity))
+    large_shares = [share for share in _largest(activity)[:SHOWN] if share.size >= GROWN_BYTES]
+    steps = (step for share in large_shares for step in _stop_growth(share, activity))
     return replace(diagnosis, do=_advice((diagnosis.do, *steps)))
 
 
@@ -102,14 +102,16 @@ def with_cleanup(
     if deletable(largest):
         free = commands.sturdis("doctor", "--free-memory")
         steps.insert(0, f"delete completed jobs and old events (asks for confirmation):\n  {free}")
-    large = [share for share in largest[:SHOWN] if share.size >= WORTH_CLEANING]
-    steps[-1:-1] = (step for share in large for step in _reclaim(share, commands))
+    large_shares = [share for share in largest[:SHOWN] if share.size >= WORTH_CLEANING]
+    steps[-1:-1] = (step for share in large_shares for step in _reclaim(share, commands))
     if abandoned.unused_queues(activity):
         steps.append("remove the queues that are no longer used (see the queues.abandoned finding)")
         # Keys of queues skipped due to the time limit are counted as non-queue keys.
-        large = [share for share in large if share.queue or not activity.coverage.unread]
-    steps += (step for share in large for step in _keep(share, commands))
-    steps += (step for share in large for step in _stop_growth(share, activity))
+        large_shares = [
+            share for share in large_shares if share.queue or not activity.coverage.unread
+        ]
+    steps += (step for share in large_shares for step in _keep(share, commands))
+    steps += (step for share in large_shares for step in _stop_growth(share, activity))
     return replace(diagnosis, do=_advice(steps))
 
 
@@ -174,20 +176,20 @@ def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
     """Yield advice that keeps these jobs or events from filling the memory again."""
     if share.queue is None:
         return
-    again = f"to stop the {share.what} from filling memory"
-    most = max(1, min(KEPT_JOBS, share.count // 10))  # a thousand large jobs may not fit
+    purpose = f"to stop the {share.what} from filling memory"
+    limit = max(1, min(KEPT_JOBS, share.count // 10))  # a thousand large jobs may not fit
     if share.kind in RETENTION:
-        queues = activity.seen_queues
-        if any(queue.queue == share.queue and queue.after.is_of_bull for queue in queues):
-            yield f"{again}, set `{RETENTION[share.kind]}: {most}` in the job options"
+        queues = activity.visible_queues
+        if any(queue.queue == share.queue and queue.after.is_bull for queue in queues):
+            yield f"{purpose}, set `{RETENTION[share.kind]}: {limit}` in the job options"
         else:
-            yield f"{again}, set `{RETENTION[share.kind]}: {{count: {most}}}` in the worker options"
+            yield f"{purpose}, set `{RETENTION[share.kind]}: {{count: {limit}}}` in the worker options"
     elif share.kind == "events" and of_connections(activity.script_clients) == "python":
-        yield f"{again}, return smaller results from jobs, or call queue.trimEvents({most})"
+        yield f"{purpose}, return smaller results from jobs, or call queue.trimEvents({limit})"
     elif share.kind == "events":
         yield (
-            f"{again}, return smaller results from jobs, or set `streams: "
-            f"{{events: {{maxLen: {most}}}}}` on every Queue instance"
+            f"{purpose}, return smaller results from jobs, or set `streams: "
+            f"{{events: {{maxLen: {limit}}}}}` on every Queue instance"
         )
     elif share.kind in ("waiting", "prioritized"):
         yield (
@@ -199,7 +201,10 @@ def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
 def _fragmented(
     activity: ServerActivity, commands: Commands, *, is_managed: bool
 ) -> Iterator[Diagnosis]:
-    used, resident = activity.number("used_memory"), activity.number("used_memory_rss")
+    used, resident = (
+        activity.get_info_number("used_memory"),
+        activity.get_info_number("used_memory_rss"),
+    )
     if not used or resident - used < FRAGMENTED_BYTES or resident / used < FRAGMENTED:
         return
     defragment = "If the server uses jemalloc, turn on "
@@ -221,8 +226,8 @@ def _fragmented(
 
 
 def _buffers(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    size = activity.number("mem_clients_normal")
-    limit = activity.number("maxmemory")
+    size = activity.get_info_number("mem_clients_normal")
+    limit = activity.get_info_number("maxmemory")
     if size < BUFFERS_BYTES or (limit and 100 * size < BUFFERS_PERCENT * limit):
         return
     yield Diagnosis(

@@ -43,7 +43,7 @@ def diagnose(
     mistakes = {
         mistake: job.id
         for job in jobs
-        for mistake in _mistakes(job, is_of_bull=queue.after.is_of_bull)
+        for mistake in _mistakes(job, is_of_bull=queue.after.is_bull)
     }
     if mistakes:
         first, *others = (
@@ -52,9 +52,9 @@ def diagnose(
         yield "\n".join((f"{queue.name}: {first}", *map(capitalized, others)))
     yield from _swallowed(queue, history)
     yield from _added_twice(queue)
-    moved = [job for job in jobs if _is_recent_lock_error(job)]
-    oldest = max((job.started or 0 for job in moved), default=None)
-    yield from _not_finished(queue, moved, since(activity, oldest) if activity else None)
+    lock_error_jobs = [job for job in jobs if _is_recent_lock_error(job)]
+    oldest = max((job.started or 0 for job in lock_error_jobs), default=None)
+    yield from _not_finished(queue, lock_error_jobs, since(activity, oldest) if activity else None)
 
 
 def _mistakes(job: Job, *, is_of_bull: bool) -> Iterator[str]:
@@ -67,10 +67,10 @@ def _mistakes(job: Job, *, is_of_bull: bool) -> Iterator[str]:
         elif name in OF_WORKERS:
             owner = "the queue or to process()" if is_of_bull else "the worker"
             yield f"has the {name} option, which has no effect on a job. Pass it to {owner} instead"
-        elif meant := _meant(name):
+        elif suggestion := _meant(name):
             yield (
                 f"has an unknown option, {printable(name)}, which is ignored. You may have meant "
-                f"{meant}"
+                f"{suggestion}"
             )
     if "backoff" in job.options and job.error and not (job.may_retry or job.has_lock_error):
         yield (
@@ -88,12 +88,14 @@ def _mistakes(job: Job, *, is_of_bull: bool) -> Iterator[str]:
 def _meant(name: str) -> str | None:
     """Return the option that an unknown name probably stands for."""
     by_lower = {option.lower(): option for option in OPTIONS}
-    close = get_close_matches(name.lower(), by_lower, 1, SIMILARITY)
-    return by_lower[close[0]] if close else OF_OTHER_LIBRARIES.get(name)
+    matches = get_close_matches(name.lower(), by_lower, 1, SIMILARITY)
+    return by_lower[matches[0]] if matches else OF_OTHER_LIBRARIES.get(name)
 
 
 def _swallowed(queue: QueueSamples, history: History) -> Iterator[str]:
-    completed = [event for event in history.of_kind("completed") if event.age < RECENT_SECONDS]
+    completed = [
+        event for event in history.filter_events("completed") if event.age < RECENT_SECONDS
+    ]
     if jobs := [event.job for event in completed if event.returns_error]:
         yield (
             f"{queue.name}: {len(jobs)} of the last {counted(len(completed), 'completed job')} "
@@ -103,14 +105,14 @@ def _swallowed(queue: QueueSamples, history: History) -> Iterator[str]:
 
 
 def _added_twice(queue: QueueSamples) -> Iterator[str]:
-    if not (sets := queue.twins.sets):
+    if not (groups := queue.twins.sets):
         return
-    extra = sum(len(copies) - 1 for copies in sets)
-    example = " and ".join(printable(add.job) for add in sets[0][:2])
+    extra = sum(len(copies) - 1 for copies in groups)
+    example = " and ".join(printable(add.job) for add in groups[0][:2])
     yield (
         f"{queue.name}: possible duplicate jobs. In {extra:,} of the last "
         f"{queue.twins.compared:,} jobs, the name and data match a job that was added just "
-        f"before, for example jobs {example} ({printable(sets[0][0].name)}).\n"
+        f"before, for example jobs {example} ({printable(groups[0][0].name)}).\n"
         "If this is not intended, several instances may be running the same timer, or a caller "
         "may be retrying. To prevent duplicates, set a jobId that is derived from the job's data"
     )
@@ -121,12 +123,14 @@ def _is_recent_lock_error(job: Job) -> bool:
     return job.has_lock_error and is_recent and not job.stalls
 
 
-def _not_finished(queue: QueueSamples, jobs: list[Job], began: float | None) -> Iterator[Diagnosis]:
+def _not_finished(
+    queue: QueueSamples, jobs: list[Job], started_at: float | None
+) -> Iterator[Diagnosis]:
     """Yield a diagnosis for jobs that lost their lock without stalling."""
     if not jobs:
         return
     causes = [MOVES_ITSELF]
-    if not queue.after.is_of_bull:
+    if not queue.after.is_bull:
         causes.append(
             "the processor calls moveToDelayed() or moveToWaitingChildren() without the token, "
             "or returns normally afterward"
@@ -145,9 +149,9 @@ def _not_finished(queue: QueueSamples, jobs: list[Job], began: float | None) -> 
         "A worker needs a job's lock to mark the job as completed or failed when the processor "
         "returns.\n"
         f"{possible(causes)}",
-        f"{library.change('own_moves')}\n"
+        f"{library.format_option_advice('own_moves')}\n"
         f"{OTHERWISE}\n"
-        f"{capitalized(library.change('lock_duration'))}",
-        since=began,
+        f"{capitalized(library.format_option_advice('lock_duration'))}",
+        since=started_at,
         now=True,
     )

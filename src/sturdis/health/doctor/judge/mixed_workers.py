@@ -23,12 +23,16 @@ def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
             f"{queue.name}: some workers use BullMQ 5 or later, and others use an older version or "
             "Bull"
         )
-    elif old := _leftovers(workers):
-        more = f" ({len(old) - 1} more for at least {lasting(old[-1].age or 0)})" if old[1:] else ""
+    elif stale_workers := _leftovers(workers):
+        suffix = (
+            f" ({len(stale_workers) - 1} more for at least {lasting(stale_workers[-1].age or 0)})"
+            if stale_workers[1:]
+            else ""
+        )
         yield (
-            f"{queue.name}: the worker at {old[0].address} has been connected for "
-            f"{lasting(old[0].age or 0)}{more}, and the others for at most "
-            f"{lasting(workers[len(old)].age or 0)}. If it is left over from an earlier "
+            f"{queue.name}: the worker at {stale_workers[0].address} has been connected for "
+            f"{lasting(stale_workers[0].age or 0)}{suffix}, and the others for at most "
+            f"{lasting(workers[len(stale_workers)].age or 0)}. If it is left over from an earlier "
             "deployment, it still takes a share of the jobs"
         )
 
@@ -43,9 +47,9 @@ def second_workers(queues: Sequence[QueueSamples], activity: ServerActivity) -> 
     if pairs:
         name = min(pairs)
         old, new = pairs[name]
-        more = f" and {counted(len(pairs) - 1, 'other queue')}" if len(pairs) > 1 else ""
+        suffix = f" and {counted(len(pairs) - 1, 'other queue')}" if len(pairs) > 1 else ""
         yield (
-            f"{name}{more}: two workers on one host share the jobs. One has been connected for "
+            f"{name}{suffix}: two workers on one host share the jobs. One has been connected for "
             f"{lasting(old.age or 0)} ({old.address}), and the other for {lasting(new.age or 0)}. "
             "If jobs complete without reaching your code, stop the worker that should not be "
             "running"
@@ -64,9 +68,9 @@ def _oldest_first(queue: QueueSamples, activity: ServerActivity) -> list[Client]
 
     Bull 3 names three connections per worker, and also names producer connections.
     """
-    named = activity.workers_of(queue.queue)
-    fetching = [worker for worker in named if worker.has_fetched]
-    return sorted(fetching or named, key=lambda worker: -(worker.age or 0))
+    named_workers = activity.get_workers(queue.queue)
+    fetching_workers = [worker for worker in named_workers if worker.has_fetched]
+    return sorted(fetching_workers or named_workers, key=lambda worker: -(worker.age or 0))
 
 
 def _leftovers(workers: Sequence[Client]) -> Sequence[Client]:

@@ -62,22 +62,22 @@ def taints(node: Manifest) -> list[Manifest]:
 def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     """Yield the problems of Kubernetes nodes, starting with the node of the server's pod."""
     node = deployment.node
-    named = set()
+    reported_nodes = set()
     if isinstance(node, dict) and not is_ready(node):
-        named.add(node["metadata"]["name"])
+        reported_nodes.add(node["metadata"]["name"])
         yield _silent(deployment, node) if is_silent(node) else _unwell(node)
     if deployment.kubelet_error and deployment.state.pod:
         yield _unreachable(deployment, deployment.state.pod["spec"].get("nodeName", ""))
     for other in deployment.stranded:
-        if isinstance(other.node, dict) and other.node["metadata"]["name"] not in named:
-            named.add(other.node["metadata"]["name"])
+        if isinstance(other.node, dict) and other.node["metadata"]["name"] not in reported_nodes:
+            reported_nodes.add(other.node["metadata"]["name"])
             # After a failover, another pod serves the jobs and only a replica is missing.
             is_served = not isinstance(deployment.server, Unseen)
-            stranded = _silent(other, other.node)
-            yield replace(stranded, severity=Severity.SERIOUS, now=not is_served)
-    for declared in deployment.declared:
-        if is_ready(declared):
-            yield _returned(deployment, declared["metadata"]["name"])
+            diagnosis = _silent(other, other.node)
+            yield replace(diagnosis, severity=Severity.SERIOUS, now=not is_served)
+    for tainted_node in deployment.declared:
+        if is_ready(tainted_node):
+            yield _returned(deployment, tainted_node["metadata"]["name"])
 
 
 HANG_SECONDS = 1000
@@ -98,44 +98,47 @@ def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     if isinstance(activity.queues, Unseen) or isinstance(activity.clients, Unseen):
         return
     for node in deployment.silent_nodes:
-        silent = _silent_seconds(deployment, node)
-        if silent is None or silent > HANG_SECONDS:
+        down_seconds = _silent_seconds(deployment, node)
+        if down_seconds is None or down_seconds > HANG_SECONDS:
             continue
-        stopped = [queue for queue in activity.queues if _hangs(queue, activity, silent)]
-        if stopped:
-            yield _hung(node["metadata"]["name"], silent, stopped, activity)
+        hung_queues = [queue for queue in activity.queues if _hangs(queue, activity, down_seconds)]
+        if hung_queues:
+            yield _hung(node["metadata"]["name"], down_seconds, hung_queues, activity)
             return
 
 
-def _hangs(queue: QueueSamples, activity: ServerActivity, silent: float) -> bool:
+def _hangs(queue: QueueSamples, activity: ServerActivity, down_seconds: float) -> bool:
     """Return whether the queue's work stopped just before the node became not ready.
 
     A worker in CLIENT LIST may still hang: BullMQ reopens its named, blocking connection, but not
     its connection for scripts.
     """
     history = queue.history
-    if history is None or history.last_work is None:
+    if history is None or history.last_activity_age is None:
         return False
-    has_checked = history.checked is not None and history.checked < silent
-    if has_checked or any(worker.blocks for worker in activity.workers_of(queue.queue)):
+    has_checked = history.checked is not None and history.checked < down_seconds
+    if has_checked or any(worker.is_blocked for worker in activity.get_workers(queue.queue)):
         return False
-    return silent <= history.last_work <= silent + NOTICE_SECONDS
+    return down_seconds <= history.last_activity_age <= down_seconds + NOTICE_SECONDS
 
 
 def _hung(
-    node: str, silent: float, queues: Sequence[QueueSamples], activity: ServerActivity
+    node: str, down_seconds: float, queues: Sequence[QueueSamples], activity: ServerActivity
 ) -> Diagnosis:
     names = some(queue.name for queue in queues)
     evidence = (
-        f"jobs in {names} were being processed until {node} stopped responding {lasting(silent)} "
+        f"jobs in {names} were being processed until {node} stopped responding {lasting(down_seconds)} "
         "ago. No worker is waiting for jobs or checking for stalled jobs now"
     )
-    severity, do = Severity.CRITICAL, "restart the workers and the producers. The jobs are intact"
-    if (uptime := activity.number("uptime_in_seconds")) <= RECONNECT_SECONDS:
+    severity, advice = (
+        Severity.CRITICAL,
+        "restart the workers and the producers. The jobs are intact",
+    )
+    if (uptime := activity.get_info_number("uptime_in_seconds")) <= RECONNECT_SECONDS:
         evidence += f". The server started {uptime}s ago"
-        severity, do = (
+        severity, advice = (
             Severity.SERIOUS,
-            f"if they have not reconnected within {RECONNECT_SECONDS}s, {do}",
+            f"if they have not reconnected within {RECONNECT_SECONDS}s, {advice}",
         )
     return Diagnosis(
         "clients.hung",
@@ -147,14 +150,18 @@ def _hung(
             "connections to it. A crashed node does not close its connections, so workers and "
             "producers hang for up to 15 minutes without logging an error."
         ),
-        f"{do}\nTo prevent this in the future, set proxy.everyNode: true in sturdis.yaml\n"
-        + library_of(queues[0], activity).change("dead_connections"),
+        f"{advice}\nTo prevent this in the future, set proxy.everyNode: true in sturdis.yaml\n"
+        + library_of(queues[0], activity).format_option_advice("dead_connections"),
     )
 
 
 def _silent_seconds(deployment: DeploymentFacts, node: Manifest) -> float | None:
-    began = readiness(node).get("lastTransitionTime")
-    return (deployment.now - datetime.fromisoformat(began)).total_seconds() if began else None
+    transition_time = readiness(node).get("lastTransitionTime")
+    return (
+        (deployment.now - datetime.fromisoformat(transition_time)).total_seconds()
+        if transition_time
+        else None
+    )
 
 
 def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
@@ -173,7 +180,7 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
             f"restart the kubelet on {name}. Do not mark the node as powered off",
         )
     what = f"node {name} has stopped reporting, and pod {pod} is stuck on it"
-    off = deployment.commands.sturdis("doctor", "--node-is-off", name)
+    move_command = deployment.commands.sturdis("doctor", "--node-is-off", name)
     evidence = _evidence(deployment, node)
     if is_declared(node):
         return Diagnosis(
@@ -182,7 +189,7 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
             what,
             f"{evidence}. The node is marked as powered off",
             "The node has the out-of-service taint, but the pod has not been moved yet.",
-            f"finish moving the pod, and wait until it is ready:\n  {off}",
+            f"finish moving the pod, and wait until it is ready:\n  {move_command}",
         )
     why = "Kubernetes does not move the pod automatically."
     if deployment.state.pod and deployment.state.pod["metadata"].get("deletionTimestamp"):
@@ -196,16 +203,18 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
         what,
         evidence,
         f"{why} {TWO_WRITERS}",
-        f"{CHECK_MACHINE}\nOnly if it is powered off, move the pod to another node:\n  {off}\n"
+        f"{CHECK_MACHINE}\nOnly if it is powered off, move the pod to another node:\n  {move_command}\n"
         "If the machine is running, fix its network instead. The pod then continues on that node",
     )
 
 
 def _evidence(deployment: DeploymentFacts, node: Manifest) -> str:
-    known = [silent_since(deployment, node), stuck_pod(deployment), attached_volume(deployment)]
+    details = [silent_since(deployment, node), stuck_pod(deployment), attached_volume(deployment)]
     if isinstance(deployment.answers, Unseen):
-        known.append(f"could not check whether the pod still responds: {deployment.answers.reason}")
-    return ". ".join((known[0], *map(capitalized, known[1:])))
+        details.append(
+            f"could not check whether the pod still responds: {deployment.answers.reason}"
+        )
+    return ". ".join((details[0], *map(capitalized, details[1:])))
 
 
 def _unreachable(deployment: DeploymentFacts, name: str) -> Diagnosis:
@@ -255,12 +264,15 @@ def _returned(deployment: DeploymentFacts, name: str) -> Diagnosis:
 def silent_since(deployment: DeploymentFacts, node: Manifest) -> str:
     """Describe how long a node has been unresponsive and when it last sent a heartbeat."""
     condition = readiness(node)
-    began, seconds = condition.get("lastTransitionTime"), _silent_seconds(deployment, node)
+    transition_time, seconds = (
+        condition.get("lastTransitionTime"),
+        _silent_seconds(deployment, node),
+    )
     if seconds is None:
         return "the node has never reported its status"
     last, message = condition.get("lastHeartbeatTime", "never"), condition.get("message", "")
     reason = f": {message.removesuffix('.')}" if message else ""
-    return f"not ready for {lasting(seconds)} (since {began}){reason}. Last heartbeat: {last}"
+    return f"not ready for {lasting(seconds)} (since {transition_time}){reason}. Last heartbeat: {last}"
 
 
 def stuck_pod(deployment: DeploymentFacts) -> str:
@@ -268,9 +280,11 @@ def stuck_pod(deployment: DeploymentFacts) -> str:
     pod = deployment.state.pod
     if pod is None:
         return "the pod no longer exists"
-    ending = pod["metadata"].get("deletionTimestamp")
-    shown = f"has been Terminating since {ending}" if ending else "is still shown as running"
-    return f"pod {_pod_name(deployment)} {shown}"
+    deleted_at = pod["metadata"].get("deletionTimestamp")
+    status = (
+        f"has been Terminating since {deleted_at}" if deleted_at else "is still shown as running"
+    )
+    return f"pod {_pod_name(deployment)} {status}"
 
 
 def attached_volume(deployment: DeploymentFacts) -> str:
@@ -327,7 +341,7 @@ class NodeOffPlan:
     """Advice for clients once the pod is ready, or empty if they recover automatically."""
 
     @property
-    def again(self) -> str:
+    def retry_command(self) -> str:
         """The command that repeats or resumes this plan."""
         return self.commands.sturdis("doctor", "--node-is-off", self.node)
 
@@ -376,10 +390,10 @@ def off(
     """
     node = _found(named, deployment.commands)
     pod = deployment.state.pod
-    is_here = pod is not None and pod["spec"].get("nodeName") == named.name
-    _refuse_running(named.name, node, deployment, is_here=is_here)
-    warnings = () if is_here else (_elsewhere(named.name, deployment),)
-    if is_here and isinstance(deployment.answers, Unseen):
+    is_pod_on_node = pod is not None and pod["spec"].get("nodeName") == named.name
+    _refuse_running(named.name, node, deployment, is_pod_on_node=is_pod_on_node)
+    warnings = () if is_pod_on_node else (_elsewhere(named.name, deployment),)
+    if is_pod_on_node and isinstance(deployment.answers, Unseen):
         name, why = _pod_name(deployment), deployment.answers.reason
         warnings = (f"could not check pod {name}, so it may still be running: {why}",)
     return NodeOffPlan(
@@ -387,7 +401,7 @@ def off(
         deployment.target,
         is_declared(node),
         _pod_name(deployment),
-        pod["metadata"]["uid"] if pod and is_here else None,
+        pod["metadata"]["uid"] if pod and is_pod_on_node else None,
         _evidence(deployment, node),
         named.pods,
         seconds,
@@ -397,30 +411,30 @@ def off(
     )
 
 
-def _found(named: NamedNode, commands: Commands) -> Manifest:
-    if named.node is not None:
-        return named.node
-    listing = commands.kubectl("get", "nodes", namespace="")
-    close = difflib.get_close_matches(named.name, named.names, 1)
+def _found(requested_node: NamedNode, commands: Commands) -> Manifest:
+    if requested_node.node is not None:
+        return requested_node.node
+    list_command = commands.kubectl("get", "nodes", namespace="")
+    matches = difflib.get_close_matches(requested_node.name, requested_node.names, 1)
     raise ClusterError(
         "cluster.node",
-        f"the cluster has no node named {named.name}",
-        why=f"its nodes are {', '.join(named.names)}"
-        if named.names
+        f"the cluster has no node named {requested_node.name}",
+        why=f"its nodes are {', '.join(requested_node.names)}"
+        if requested_node.names
         else "the cluster has no nodes",
-        do=f"did you mean {close[0]}?" if close else f"list the nodes:\n  {listing}",
+        do=f"did you mean {matches[0]}?" if matches else f"list the nodes:\n  {list_command}",
     )
 
 
 def _refuse_running(
-    name: str, node: Manifest, deployment: DeploymentFacts, *, is_here: bool
+    name: str, node: Manifest, deployment: DeploymentFacts, *, is_pod_on_node: bool
 ) -> None:
     condition, why = readiness(node), ""
     if is_ready(node):
         why = f"the node is Ready, and last reported at {condition.get('lastHeartbeatTime')}"
     elif not is_silent(node):
         why = f"its kubelet reports {condition.get('reason')}: {condition.get('message')}"
-    elif is_here and deployment.answers is True:
+    elif is_pod_on_node and deployment.answers is True:
         why = f"pod {_pod_name(deployment)} on that node still responds through the API server"
     if why:
         commands = deployment.commands
@@ -443,17 +457,15 @@ def _elsewhere(name: str, deployment: DeploymentFacts) -> str:
         ClusterError: `cluster.node`: the volume is not attached to this node either.
     """
     pod = deployment.state.pod
-    where = (pod or {"spec": {}})["spec"].get("nodeName") or "no node"
-    attached = deployment.attached if isinstance(deployment.attached, Sequence) else ()
-    if is_attached(attached, name):
-        return (
-            f"pod {_pod_name(deployment)} is on {where}, but its volume is still attached to {name}"
-        )
+    pod_node = (pod or {"spec": {}})["spec"].get("nodeName") or "no node"
+    attachments = deployment.attached if isinstance(deployment.attached, Sequence) else ()
+    if is_attached(attachments, name):
+        return f"pod {_pod_name(deployment)} is on {pod_node}, but its volume is still attached to {name}"
     taint = deployment.commands.kubectl("taint", "nodes", name, SPELLED, namespace="")
     raise ClusterError(
         "cluster.node",
         f"this deployment has no pod on node {name}",
-        why=f"pod {_pod_name(deployment)} is on {where}. Nothing was changed",
+        why=f"pod {_pod_name(deployment)} is on {pod_node}. Nothing was changed",
         do="find out what is wrong:\n"
         f"  {deployment.commands.sturdis('doctor')}\n"
         "To set the taint for other deployments, run:\n"

@@ -33,14 +33,14 @@ MONITOR = "O"
 
 def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield the problems of clients: too many connections, unread replies, missing names."""
-    clients = activity.seen_clients
+    clients = activity.visible_clients
     yield from _churn(activity, commands)
     yield from _leak(clients)
     yield from _unread(clients, commands)
     # Early versions of Bull 3 name one of a worker's connections, but not the fetching one.
-    queues = activity.seen_queues
-    of_bull = (activity.workers_of(queue.queue) for queue in queues if queue.after.is_of_bull)
-    hosts = {client.host for named in of_bull for client in named}
+    queues = activity.visible_queues
+    bull_workers = (activity.get_workers(queue.queue) for queue in queues if queue.after.is_bull)
+    hosts = {client.host for workers in bull_workers for client in workers}
     others = [
         client for client in clients if client.host not in hosts or client.command != "brpoplpush"
     ]
@@ -48,10 +48,14 @@ def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[D
 
 
 def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    more = activity.number("connected_clients") - int(activity.before.get("connected_clients", "0"))
-    ended = activity.risen("total_connections_received") - more  # Ignore pool growth.
-    ended -= _health_checks(activity)
-    if not activity.seconds or ended / activity.seconds < CHURN:
+    pool_growth = activity.get_info_number("connected_clients") - int(
+        activity.before.get("connected_clients", "0")
+    )
+    reconnects = (
+        activity.get_counter_delta("total_connections_received") - pool_growth
+    )  # Ignore pool growth.
+    reconnects -= _health_checks(activity)
+    if not activity.seconds or reconnects / activity.seconds < CHURN:
         return
     causes = (
         "an application creates a Queue for each request",
@@ -62,7 +66,7 @@ def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
         "clients.churn",
         Severity.MINOR,
         "clients reconnect constantly",
-        f"{ended:,} connections were closed and reopened in {activity.seconds:.1f}s",
+        f"{reconnects:,} connections were closed and reopened in {activity.seconds:.1f}s",
         f"Each connection costs a handshake, which is expensive with TLS.\n{possible(causes)}",
         steps(
             f"find the new connections, which have age=0:\n  {commands.redis('client', 'list')}",
@@ -84,7 +88,7 @@ def _leak(clients: Sequence[Client]) -> Iterator[Diagnosis]:
     idle = [
         client
         for client in clients
-        if not client.name and not client.blocks and client.idle >= LEAK_IDLE
+        if not client.name and not client.is_blocked and client.idle >= LEAK_IDLE
     ]
     for host, count in Counter(client.host for client in idle).most_common(1):
         if count < LEAKED:
@@ -106,17 +110,19 @@ def _leak(clients: Sequence[Client]) -> Iterator[Diagnosis]:
 
 
 def _unread(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
-    slow = [client for client in clients if client.pending >= UNREAD or MONITOR in client.flags]
-    if not slow:
+    slow_clients = [
+        client for client in clients if client.pending >= UNREAD or MONITOR in client.flags
+    ]
+    if not slow_clients:
         return
-    worst = max(slow, key=lambda client: client.pending)
-    doing = "is running MONITOR" if MONITOR in worst.flags else "is not reading its replies"
+    worst = max(slow_clients, key=lambda client: client.pending)
+    behavior = "is running MONITOR" if MONITOR in worst.flags else "is not reading its replies"
     name = f" ({printable(worst.name)})" if worst.name else ""
     yield Diagnosis(
         "clients.slow",
         Severity.SERIOUS if worst.pending >= UNREAD else Severity.MINOR,
         "a client makes the server buffer replies",
-        f"the client at {worst.address}{name} {doing}. The server has buffered "
+        f"the client at {worst.address}{name} {behavior}. The server has buffered "
         f"{human_bytes(worst.pending)} for it",
         "Unread replies stay in the server's memory, which leaves less room for jobs.",
         f"disconnect the client:\n  {commands.redis('client', 'kill', 'addr', worst.address)}",
@@ -124,17 +130,18 @@ def _unread(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis
 
 
 def _nameless(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
-    nameless = [client for client in clients if client.is_nameless_worker]
-    if not nameless:
+    unnamed_workers = [client for client in clients if client.is_nameless_worker]
+    if not unnamed_workers:
         return
     kinds = Counter(
-        f"{client.command} by {client.library or 'an unknown library'}" for client in nameless
+        f"{client.command} by {client.library or 'an unknown library'}"
+        for client in unnamed_workers
     )
     yield Diagnosis(
         "clients.contract",
         Severity.MINOR,
         "worker connections have no name",
-        f"{counted(len(nameless), 'unnamed connection')}: "
+        f"{counted(len(unnamed_workers), 'unnamed connection')}: "
         + ", ".join(f"{count} in {kind}" for kind, count in kinds.most_common(2)),
         "BullMQ names its workers' connections, so that they can be counted for each queue. "
         "Without names, no tool can see whether a queue has workers. Connections are unnamed with "

@@ -121,21 +121,23 @@ def diagnose(
     """Yield diagnoses and notes about the outcomes of a queue's recent jobs."""
     history = queue.history or History()
     failures = failures_of(queue)
-    explained = [
+    library_findings = [
         *_stalling(queue, history, failures, activity, commands),
         *_known(queue, failures, activity, commands),
     ]
-    faults = [*_stalls(history).values()]
-    faults += (failure.age for failure in failures if _is_of_library(failure, history))
-    for finding in explained:
-        is_over = min(faults, default=0) >= CURED_SECONDS and _has_recovered(history, faults)
+    fault_ages = [*_stalls(history).values()]
+    fault_ages += (failure.age for failure in failures if _is_of_library(failure, history))
+    for finding in library_findings:
+        is_over = min(fault_ages, default=0) >= CURED_SECONDS and _has_recovered(
+            history, fault_ages
+        )
         yield (
             as_history(finding, RECOVERED)
             if is_over and isinstance(finding, Diagnosis)
             else finding
         )
-    others = [failure for failure in failures if not _is_of_library(failure, history)]
-    if not explained or 2 * len(others) > len(failures):
+    app_failures = [failure for failure in failures if not _is_of_library(failure, history)]
+    if not library_findings or 2 * len(app_failures) > len(failures):
         yield from _failing(queue, failures, activity, commands)
     yield from _retrying(queue, history, activity, commands)
     yield from _looping(queue, history, activity, commands)
@@ -146,20 +148,24 @@ def _is_of_library(failure: Failure, history: History) -> bool:
     return failure.error.startswith(_LIBRARY_ERRORS) or failure.job in _failed_by_stalls(history)
 
 
-def _has_recovered(history: History, faults: Sequence[float]) -> bool:
+def _has_recovered(history: History, fault_ages: Sequence[float]) -> bool:
     """Return whether more jobs have completed since the last fault than did between the faults."""
-    later = sum(age < min(faults) for age in history.completions)
-    between = sum(min(faults) < age < max(faults) for age in history.completions)
-    return later >= max(MIN_COMPLETED_SINCE, between)
+    later_completions = sum(age < min(fault_ages) for age in history.completions)
+    interim_completions = sum(
+        min(fault_ages) < age < max(fault_ages) for age in history.completions
+    )
+    return later_completions >= max(MIN_COMPLETED_SINCE, interim_completions)
 
 
 def has_stopped(queue: QueueSamples, share: Failures) -> bool:
     """Return whether enough jobs have completed since the last failure to rule out chance."""
     history, failures = queue.history or History(), failures_of(queue)
     last = failures[0].age if failures else share.last
-    later = sum(age < last for age in history.completions)
+    later_completions = sum(age < last for age in history.completions)
     # If one job in five fails, ten successes in a row are common.
-    return later >= max(MIN_COMPLETED_SINCE, CHANCE_FACTOR * share.finished / share.failed)
+    return later_completions >= max(
+        MIN_COMPLETED_SINCE, CHANCE_FACTOR * share.finished / share.failed
+    )
 
 
 def completed_since(history: History, age: float) -> str:
@@ -169,8 +175,8 @@ def completed_since(history: History, age: float) -> str:
     is_exact = bool(history.events) and history.events[0].age >= age
     if not jobs:
         return "no job has completed since" if is_exact else "no later completion was found"
-    have = counted(jobs, "job has", "jobs have")
-    return f"{'' if is_exact else 'at least '}{have} completed since"
+    subject = counted(jobs, "job has", "jobs have")
+    return f"{'' if is_exact else 'at least '}{subject} completed since"
 
 
 def failures_of(queue: QueueSamples) -> list[Failure]:
@@ -190,18 +196,18 @@ def kept_groups(queue: QueueSamples) -> Sequence[FailureGroup]:
 
 def current_signs(failures: Sequence[Failure]) -> tuple[str, ...]:
     """Return the prefixes of the library errors that are recent enough for their own finding."""
-    return tuple(sign for sign in _LIBRARY_ERRORS if _current(failures, sign))
+    return tuple(prefix for prefix in _LIBRARY_ERRORS if _current(failures, prefix))
 
 
-def _current(failures: Sequence[Failure], sign: str) -> list[Failure]:
+def _current(failures: Sequence[Failure], prefix: str) -> list[Failure]:
     """Return the last day's failures whose error starts with the given prefix.
 
     The result is empty unless there are at least `FEW`, or one is from the last hour.
     """
-    matching = [
-        failure for failure in failures if failure.error.startswith(sign) and failure.age < DAY
+    matches = [
+        failure for failure in failures if failure.error.startswith(prefix) and failure.age < DAY
     ]
-    return matching if len(matching) >= FEW or (matching and matching[0].age < HOUR) else []
+    return matches if len(matches) >= FEW or (matches and matches[0].age < HOUR) else []
 
 
 def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
@@ -236,20 +242,20 @@ def group_lines(
     queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands, shown: int = 1
 ) -> Iterator[str]:
     """Yield lines for the first error groups, their retry commands, and the number omitted."""
-    kept = {group.signature: group.jobs for group in kept_groups(queue)}
+    stored_counts = {group.signature: group.jobs for group in kept_groups(queue)}
     for group in groups[:shown]:
         # Error text comes from the application, so never put it on the same line as a command.
         yield str(group)
-        if group.signature in kept:
+        if group.signature in stored_counts:
             retry = queue_task(commands, "retry", queue.queue, "--signature", group.signature)
             yield f"After you fix this error, retry these jobs:\n  {retry}"
-        elif kept:
+        elif stored_counts:
             yield "These jobs were removed, so their producer must add them again"
     if others := groups[shown:]:
         yield capitalized(left_out(others))
-        if kept:
+        if stored_counts:
             yield f"List all errors:\n  {queue_task(commands, 'show', queue.queue)}"
-    if (unread := queue.failed_jobs - sum(kept.values())) > 0:
+    if (unread := queue.failed_jobs - sum(stored_counts.values())) > 0:
         yield not_read(unread)
 
 
@@ -277,13 +283,15 @@ def _stalling(
     activity: ServerActivity,
     commands: Commands,
 ) -> Iterator[Diagnosis | str]:
-    late = _failed_by_stalls(history)
-    failed = [failure for failure in failures if failure.job in late and failure.age < HOUR]
+    stall_failed_ids = _failed_by_stalls(history)
+    failed = [
+        failure for failure in failures if failure.job in stall_failed_ids and failure.age < HOUR
+    ]
     failed += _current(failures, STALLED)
     stalls = _stalls(history) | {failure.job: failure.age for failure in failed}
     if not stalls:
         return
-    newest, workers = min(stalls.values()), activity.workers_of(queue.queue)
+    newest, workers = min(stalls.values()), activity.get_workers(queue.queue)
     evidence = f"{queue.name}: " + sentences(
         f"{counted(len(stalls), 'recent job')} stalled"
         + (f", and {len(failed):,} failed as a result" if failed else ""),
@@ -302,20 +310,22 @@ def _stalling(
         yield steps(
             f"{evidence}. Stalled jobs may run twice",
             "if no worker restarted at that time, a job may be blocking the event loop" * may_block,
-            library.change("lock_duration") * may_block,
+            library.format_option_advice("lock_duration") * may_block,
         )
         return
     facts = _stall_facts(queue, stalls, activity, survived=is_late or lead > SAME_TIME_SECONDS)
     if workers and max(worker.age or HOUR for worker in workers) < newest - SAME_TIME_SECONDS:
         facts = facts or ["replaced"]
-    causes, deciding = likely_causes(kinds.load()["stalled"], facts)
+    causes, key_evidence = likely_causes(kinds.load()["stalled"], facts)
     yield Diagnosis(
         "jobs.stalling",
         Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
         "jobs fail because they stall" if failed else "jobs stall and run again",
-        sentences(evidence, *deciding),
+        sentences(evidence, *key_evidence),
         f"{STALLING}\n{explanation(causes, facts)}",
-        library.advice(causes, *([_retry_stalled(queue, failed, commands)] if failed else ())),
+        library.format_advice(
+            causes, *([_retry_stalled(queue, failed, commands)] if failed else ())
+        ),
         since=since(activity, max(stalls.values())),
         now=True,
     )
@@ -325,11 +335,11 @@ def _stall_facts(
     queue: QueueSamples, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
 ) -> list[str]:
     """Return the `evidence.FACTS` keys that apply, which determine the causes of the stalls."""
-    history, uptime = queue.history or History(), activity.number("uptime_in_seconds")
+    history, uptime = queue.history or History(), activity.get_info_number("uptime_in_seconds")
     is_steady = timeline.completes_steadily(queue, activity)
-    starts = (event.age for event in history.of_kind("active") if event.job in stalls)
+    starts = (event.age for event in history.filter_events("active") if event.job in stalls)
     facts = {
-        "evicted": activity.number("evicted_keys") > 0,
+        "evicted": activity.get_info_number("evicted_keys") > 0,
         "restarted": min(stalls.values()) < uptime < max(starts, default=0) - 1,
         "survived": survived or is_steady,
         "steady": is_steady,
@@ -337,14 +347,18 @@ def _stall_facts(
         "custom_backoff": is_steady
         and any(job.custom_backoff for job in history.jobs if job.stalls),
     }
-    return [name for name, holds in facts.items() if holds]
+    return [name for name, is_true in facts.items() if is_true]
 
 
 def _retry_stalled(queue: QueueSamples, failed: Sequence[Failure], commands: Commands) -> str:
     """Return advice for retrying jobs that failed by stalling, for each recorded error."""
-    signs = (STALLED, *LOCK_ERRORS)
-    left = (sign for sign in signs if any(failure.error.startswith(sign) for failure in failed))
-    return steps(*(retry_advice(queue, commands, "--reason", sign.strip()) for sign in left))
+    prefixes = (STALLED, *LOCK_ERRORS)
+    matching_prefixes = (
+        prefix for prefix in prefixes if any(failure.error.startswith(prefix) for failure in failed)
+    )
+    return steps(
+        *(retry_advice(queue, commands, "--reason", prefix.strip()) for prefix in matching_prefixes)
+    )
 
 
 STALLING = (
@@ -365,31 +379,31 @@ def _stalls(history: History) -> dict[str, float]:
 
 def _ran(history: History) -> float:
     """Return how many seconds the last stalled job was active, or an estimate without events."""
-    started: dict[str, float] = {}
-    ran = float(ONE_INCIDENT_SECONDS)
+    start_ages: dict[str, float] = {}
+    runtime = float(ONE_INCIDENT_SECONDS)
     for event in history.events:
         if event.kind == "active":
-            started[event.job] = event.age
-        elif event.kind == "stalled" and event.job in started:
-            ran = started[event.job] - event.age
-    return ran
+            start_ages[event.job] = event.age
+        elif event.kind == "stalled" and event.job in start_ages:
+            runtime = start_ages[event.job] - event.age
+    return runtime
 
 
 def _known(
     queue: QueueSamples, failures: Sequence[Failure], activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
-    for known in KNOWN_ERRORS:
-        if matching := _current(failures, known.sign):
-            detail = _handlers(queue, matching[0]) if known.sign == NO_HANDLER else ""
+    for known_error in KNOWN_ERRORS:
+        if matches := _current(failures, known_error.sign):
+            detail = _handlers(queue, matches[0]) if known_error.sign == NO_HANDLER else ""
             yield Diagnosis(
                 "jobs.aborted",
                 Severity.SERIOUS,
                 "BullMQ or Bull marks jobs as failed",
-                f"{queue.name}: {counted(len(matching), 'recent job')} failed, most recently "
-                f"{lasting(matching[0].age)} ago: {printable(matching[0].error)}",
-                known.why + detail,
-                steps(known.do, retry_advice(queue, commands, "--reason", known.sign)),
-                since=since(activity, matching[-1].age),
+                f"{queue.name}: {counted(len(matches), 'recent job')} failed, most recently "
+                f"{lasting(matches[0].age)} ago: {printable(matches[0].error)}",
+                known_error.why + detail,
+                steps(known_error.do, retry_advice(queue, commands, "--reason", known_error.sign)),
+                since=since(activity, matches[-1].age),
             )
 
 
@@ -420,16 +434,16 @@ def failure_share(queue: QueueSamples) -> Failures | None:
     history, published = queue.history or History(), queue.published
     if published and (failed := len(published.failures)) >= MIN_PUBLISHED_FAILURES:
         return Failures(failed, failed + published.completed, 0)
-    share, failures = queue.failures, history.failures
-    if share is None and len(failures) >= FEW:  # Few or no failed jobs are retained.
+    stats, failures = queue.failures, history.failures
+    if stats is None and len(failures) >= FEW:  # Few or no failed jobs are retained.
         if not history.events and queue.after.counter >= RAISED_COUNTER:
             return None
-        completed = len(history.of_kind("completed"))
+        completed = len(history.filter_events("completed"))
         finished = len(failures) + completed if history.events else queue.after.counter
-        share = Failures(len(failures), max(finished, len(failures)), failures[0].age)
-    if share and failures:  # With removeOnFail, the latest is only in the events.
-        share = replace(share, last=max(0, min(share.last, failures[0].age)))
-    return share if share and share.failed and share.last <= FAILED_SECONDS else None
+        stats = Failures(len(failures), max(finished, len(failures)), failures[0].age)
+    if stats and failures:  # With removeOnFail, the latest is only in the events.
+        stats = replace(stats, last=max(0, min(stats.last, failures[0].age)))
+    return stats if stats and stats.failed and stats.last <= FAILED_SECONDS else None
 
 
 REMOVE_CAUSE = "find and correct the cause of the error"
@@ -438,36 +452,36 @@ REMOVE_CAUSE = "find and correct the cause of the error"
 def _failing(
     queue: QueueSamples, failures: Sequence[Failure], activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
-    share = failure_share(queue)
-    if share is None:
+    stats = failure_share(queue)
+    if stats is None:
         return
-    percent, is_over = 100 * share.failed / share.finished, has_stopped(queue, share)
-    is_most = percent >= FAILING_PERCENT
-    is_many = percent >= MANY_PERCENT and share.failed >= MANY_JOBS and share.last < HOUR
+    percent, is_over = 100 * stats.failed / stats.finished, has_stopped(queue, stats)
+    is_critical = percent >= FAILING_PERCENT
+    is_serious = percent >= MANY_PERCENT and stats.failed >= MANY_JOBS and stats.last < HOUR
     # `watch` compares lower failure rates with the queue's baseline instead.
-    if not (is_most or (is_many and not is_over and not activity.repeats)):
+    if not (is_critical or (is_serious and not is_over and not activity.repeats)):
         return
-    recent = grouped(failures)
-    error = recent[0].reason if recent else headline(share.reason)
-    last = failures[0].age if failures else share.last
+    groups = grouped(failures)
+    error = groups[0].reason if groups else headline(stats.reason)
+    last = failures[0].age if failures else stats.last
     evidence = f"{queue.name}: " + sentences(
-        f"{share.failed:,} of the last {share.finished:,} jobs failed after all attempts",
+        f"{stats.failed:,} of the last {stats.finished:,} jobs failed after all attempts",
         f"the latest failure was {lasting(last)} ago, and "
         + completed_since(queue.history or History(), last),
         f"most frequent error: {printable(error)}" if error else "",
     )
     if queue.failed_jobs:
-        do = steps(REMOVE_CAUSE, _retry_groups(queue, share, commands))
+        advice = steps(REMOVE_CAUSE, _retry_groups(queue, stats, commands))
     else:
-        errors = group_lines(queue, recent, commands, GROUPS_SHOWN) if len(recent) > 1 else ()
-        do = steps(REMOVE_CAUSE, retry_advice(queue, commands), *errors)
+        errors = group_lines(queue, groups, commands, GROUPS_SHOWN) if len(groups) > 1 else ()
+        advice = steps(REMOVE_CAUSE, retry_advice(queue, commands), *errors)
     finding = Diagnosis(
         "jobs.failing",
-        Severity.CRITICAL if is_most else Severity.SERIOUS,
-        "most jobs are failing" if is_most else "many jobs are failing",
+        Severity.CRITICAL if is_critical else Severity.SERIOUS,
+        "most jobs are failing" if is_critical else "many jobs are failing",
         evidence,
         "A job that has used all its attempts is not retried automatically.",
-        do,
+        advice,
         since=since(activity, failures[-1].age if failures else None),
     )
     yield as_history(finding, RECOVERED) if is_over else finding
@@ -487,9 +501,9 @@ def _retrying(
     worst = max(jobs, key=lambda job: (job.attempts, job.due or 0))
     oldest = max(job.started or 0 for job in jobs)
     completions = [job.finished for job in history.completed]
-    completions += [event.age for event in history.of_kind("completed")]
-    succeeds = any(age is not None and age < oldest + 60 for age in completions)
-    all_fail = len(jobs) >= FEW and not succeeds
+    completions += [event.age for event in history.filter_events("completed")]
+    has_successes = any(age is not None and age < oldest + 60 for age in completions)
+    all_fail = len(jobs) >= FEW and not has_successes
     if not all_fail and worst.attempts < MANY_ATTEMPTS and (worst.due or 0) < DAY:
         return
     evidence = (
@@ -519,21 +533,23 @@ def _looping(
     queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
     """Yield a diagnosis if one job is requeued repeatedly while no other job completes."""
-    ended = {event.job for event in history.of_kind("completed", "failed", "removed", "stalled")}
-    throwing = {job.id for job in history.pending if job.error}
-    fetched = [event for event in history.of_kind("active") if event.age < HOUR]
-    others = ended | throwing
-    counts = Counter(event.job for event in fetched if event.job not in others)
+    finished_ids = {
+        event.job for event in history.filter_events("completed", "failed", "removed", "stalled")
+    }
+    errored_ids = {job.id for job in history.pending if job.error}
+    fetch_events = [event for event in history.filter_events("active") if event.age < HOUR]
+    excluded_ids = finished_ids | errored_ids
+    counts = Counter(event.job for event in fetch_events if event.job not in excluded_ids)
     for job, times in counts.most_common(1):
         if times < MANY_ATTEMPTS:
             return
-        first = next(event.age for event in fetched if event.job == job)
+        first = next(event.age for event in fetch_events if event.job == job)
         evidence = (
             f"{queue.name}: job {printable(job)} was picked up and moved back to the queue {times} "
             f"times in {lasting(first)}"
         )
         if queue.after.waiting <= 1 or any(
-            event.age < first for event in history.of_kind("completed")
+            event.age < first for event in history.filter_events("completed")
         ):
             yield evidence
             return
@@ -552,9 +568,9 @@ def _looping(
 
 def _limit_starts(queue: QueueSamples, activity: ServerActivity) -> str:
     """Return advice for breaking a requeue loop in the queue's version of BullMQ."""
-    history, release = queue.history or History(), queue.after.release
+    history, version = queue.history or History(), queue.after.release
     is_node = library_of(queue, activity).is_node_bullmq
-    if is_node and releases.is_at_least(release, releases.MAX_STARTED_ATTEMPTS):
+    if is_node and releases.is_at_least(version, releases.MAX_STARTED_ATTEMPTS):
         return (
             "set the worker's maxStartedAttempts option, or check job.attemptsStarted and give up"
         )

@@ -53,10 +53,10 @@ def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
         yield _no_set(deployment)
     elif owner is not None and state.pod is None and owner["spec"].get("replicas") == 0:
         yield _scaled_down(deployment, owner)
-    elif troubles := kubernetes_troubles.troubles(state, deployment.commands):
-        yield from map(_of_trouble, troubles)
+    elif problems := kubernetes_troubles.troubles(state, deployment.commands):
+        yield from map(_of_trouble, problems)
     elif owner is not None and not progress.serves(state):
-        follow = deployment.commands.kubectl("get", "pods,events", "-w")
+        watch_command = deployment.commands.kubectl("get", "pods,events", "-w")
         yield Diagnosis(
             "pod.waiting",
             Severity.CRITICAL,
@@ -64,7 +64,7 @@ def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
             _conditions(state.pod),
             "The pod is starting or stopping, or a new revision is being rolled out.",
             f"wait a moment, then check again:\n  {deployment.commands.sturdis('doctor')}\n"
-            f"To watch the progress, run:\n  {follow}",
+            f"To watch the progress, run:\n  {watch_command}",
         )
 
 
@@ -85,11 +85,11 @@ def not_archived(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
         )
 
 
-def _of_trouble(trouble: Trouble) -> Diagnosis:
-    kind, _, container = trouble.about.partition(" ")
+def _of_trouble(problem: Trouble) -> Diagnosis:
+    kind, _, container = problem.about.partition(" ")
     name, cause = KINDS[kind]
     severity = Severity.CRITICAL if container in {"", CONTAINER} else Severity.MINOR
-    return Diagnosis(name, severity, trouble.what, trouble.why, cause, trouble.do)
+    return Diagnosis(name, severity, problem.what, problem.why, cause, problem.do)
 
 
 def _no_set(deployment: DeploymentFacts) -> Diagnosis:
@@ -107,8 +107,8 @@ def _no_set(deployment: DeploymentFacts) -> Diagnosis:
 def _scaled_down(deployment: DeploymentFacts, owner: Manifest) -> Diagnosis:
     name, containers = owner["metadata"]["name"], owner["spec"]["template"]["spec"]["containers"]
     has_sentinels = any(container["name"] == workload.SENTINEL for container in containers)
-    wanted = metadata.SERVERS if has_sentinels else 1
-    scale = deployment.commands.kubectl("scale", "statefulset", name, "--replicas", f"{wanted}")
+    replicas = metadata.SERVERS if has_sentinels else 1
+    scale = deployment.commands.kubectl("scale", "statefulset", name, "--replicas", f"{replicas}")
     return Diagnosis(
         "set.scaled_down",
         Severity.CRITICAL,
@@ -123,8 +123,12 @@ def _conditions(pod: Manifest | None) -> str:
     if pod is None:
         return "the pod does not exist"
     status = pod.get("status") or {}
-    shown = ", ".join(f"{item['type']}={item['status']}" for item in status.get("conditions") or ())
-    return f"the pod's phase is {status.get('phase')}" + (f". Conditions: {shown}" if shown else "")
+    conditions = ", ".join(
+        f"{item['type']}={item['status']}" for item in status.get("conditions") or ()
+    )
+    return f"the pod's phase is {status.get('phase')}" + (
+        f". Conditions: {conditions}" if conditions else ""
+    )
 
 
 def ended(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -233,5 +237,5 @@ def _summary(kills: Sequence[Manifest]) -> str:
     return f"killed {counted(times, 'time')} in the last hour, most recently at {last}"
 
 
-def _is_recent(deployment: DeploymentFacts, moment: str | None) -> bool:
-    return bool(moment) and deployment.now - datetime.fromisoformat(str(moment)) < RECENT
+def _is_recent(deployment: DeploymentFacts, timestamp: str | None) -> bool:
+    return bool(timestamp) and deployment.now - datetime.fromisoformat(str(timestamp)) < RECENT

@@ -101,25 +101,25 @@ def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
 def diagnose_pause(facts: ServerFacts) -> Iterator[Diagnosis]:
     """Yield a diagnosis if writes are paused on the server."""
     if facts.writes_paused:
-        judgement = judge_pause(facts)
+        result = judge_pause(facts)
         yield Diagnosis(
             "writes.paused",
             Severity.CRITICAL,
-            judgement.problem,
-            judgement.seen,
-            judgement.why,
-            judgement.do,
+            result.problem,
+            result.seen,
+            result.why,
+            result.do,
         )
 
 
-def _new_errors(activity: ServerActivity, word: str) -> int:
-    return max(0, replies.errors(activity.after, word) - replies.errors(activity.before, word))
+def _new_errors(activity: ServerActivity, code: str) -> int:
+    return max(0, replies.errors(activity.after, code) - replies.errors(activity.before, code))
 
 
-def _rate(activity: ServerActivity, word: str, count: int) -> str:
+def _rate(activity: ServerActivity, code: str, count: int) -> str:
     rate = count / activity.seconds if activity.seconds else float(count)
     retries = ". Clients are retrying without a delay" if rate >= RETRY_LOOP else ""
-    errors = counted(count, f"{word} error")
+    errors = counted(count, f"{code} error")
     return f"{errors} in {activity.seconds:.1f}s ({rate:,.0f}/s){retries}"
 
 
@@ -129,37 +129,37 @@ def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str,
         after.get("rdb_last_bgsave_status") == "err" and after.get("aof_last_write_status") == "ok"
     )
     refusals = {**REFUSALS, "MISCONF": FAILED_SNAPSHOT} if is_snapshot else REFUSALS
-    for word, refusal in refusals.items():
-        if count := _new_errors(activity, word):
+    for code, refusal in refusals.items():
+        if count := _new_errors(activity, code):
             diagnosis = Diagnosis(
                 "errors.rising",
                 Severity.CRITICAL,
                 refusal.what,
-                _rate(activity, word, count),
+                _rate(activity, code, count),
                 "Each error means that a job was not added, picked up or completed. Clients "
                 "that retry in a loop put load on the server and fill their own logs.",
                 refusal.do(commands),
-                caused_by="memory.used" if word == "OOM" else "",
+                caused_by="memory.used" if code == "OOM" else "",
             )
-            yield word, diagnosis
+            yield code, diagnosis
 
 
 def rising_counts(activity: ServerActivity) -> dict[str, str]:
     """Describe each error count that rose while doctor itself sent nothing but INFO."""
     load, rates = activity.load, {}
     for name in load.after if load else ():
-        word = name.removeprefix("errorstat_")
-        if load and word != name:
-            count = replies.errors(load.after, word) - replies.errors(load.before, word)
+        code = name.removeprefix("errorstat_")
+        if load and code != name:
+            count = replies.errors(load.after, code) - replies.errors(load.before, code)
             if count >= REPEATED:
-                rates[word] = f"{count:,} {printable(word)} errors in {load.seconds:.1f}s"
+                rates[code] = f"{count:,} {printable(code)} errors in {load.seconds:.1f}s"
     return rates
 
 
 def _other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis if BullMQ's commands get an error that has no rule of its own."""
     load, rates = activity.load, rising_counts(activity)
-    others = [rate for word, rate in rates.items() if word not in (*REFUSALS, *HAVE_RULES)]
+    others = [rate for code, rate in rates.items() if code not in (*REFUSALS, *HAVE_RULES)]
     if load is None or not others:
         return
     before, after = (
@@ -188,7 +188,7 @@ def _other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diag
 
 def diagnose_error_rates(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis for each kind of error that occurred between the samples."""
-    yield from (diagnosis for _word, diagnosis in _rising(activity, commands))
+    yield from (diagnosis for _code, diagnosis in _rising(activity, commands))
     yield from _missing_scripts(activity, commands)
 
 
@@ -200,13 +200,15 @@ def with_error_rates(
     OOM stays a diagnosis of its own: `memory.used` is also reported before any write is refused.
     """
     merged = list(found)
-    for word, rising in _rising(activity, commands):
-        causes = () if word == "OOM" else CAUSES[word]
+    for code, rate_diagnosis in _rising(activity, commands):
+        causes = () if code == "OOM" else CAUSES[code]
         cause = next((diagnosis for diagnosis in merged if diagnosis.id in causes), None)
         if cause is None or cause.severity is not Severity.CRITICAL:
-            merged.append(rising)
+            merged.append(rate_diagnosis)
         else:
-            merged[merged.index(cause)] = replace(cause, seen=f"{cause.seen}. {rising.seen}")
+            merged[merged.index(cause)] = replace(
+                cause, seen=f"{cause.seen}. {rate_diagnosis.seen}"
+            )
     return [*merged, *_missing_scripts(activity, commands), *_other_errors(activity, commands)]
 
 
@@ -216,18 +218,18 @@ def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
     if count < REPEATED:
         return
 
-    def sent(*names: str) -> int:
+    def count_calls(*names: str) -> int:
         return replies.calls(activity.after, *names) - replies.calls(activity.before, *names)
 
-    if flushes := sent("script|flush"):
+    if flushes := count_calls("script|flush"):
         cause = f"SCRIPT FLUSH was called {counted(flushes, 'time')}"
-        do = (
+        advice = (
             "stop the program that calls SCRIPT FLUSH. While it is connected, the client list "
             f"shows it with `cmd=script|flush`:\n  {commands.redis('client', 'list')}"
         )
-    elif not sent("eval", "script|load", "script"):
+    elif not count_calls("eval", "script|load", "script"):
         cause = "No client reloaded its scripts"
-        do = (
+        advice = (
             f"{RESTORE_FIRST}\n"  # the server may have restarted
             "Restart the producers and workers that log NOSCRIPT. They load their scripts on "
             "startup\n"
@@ -243,7 +245,7 @@ def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
         "A restart, a failover or SCRIPT FLUSH clears the script cache. Stored jobs are not "
         "affected, but a failed call does not add or complete its job unless the client "
         "retries it.",
-        do,
+        advice,
     )
 
 
@@ -262,11 +264,15 @@ def _has_bullmq_client(activity: ServerActivity) -> bool:
 
 def diagnose_denied(facts: ServerFacts, activity: ServerActivity) -> Iterator[Diagnosis]:
     """Yield diagnoses of clients that send no password, send a wrong one, or lack a permission."""
-    recent = [denial for denial in activity.denials if denial.age <= RECENT_SECONDS]
-    wrong = [*_wrong_password(activity, [denial for denial in recent if denial.reason == "auth"])]
-    yield from wrong or _no_password(activity)  # commands after a failed login get NOAUTH, too
+    recent_denials = [denial for denial in activity.denials if denial.age <= RECENT_SECONDS]
+    password_findings = [
+        *_wrong_password(activity, [denial for denial in recent_denials if denial.reason == "auth"])
+    ]
+    yield from password_findings or _no_password(
+        activity
+    )  # commands after a failed login get NOAUTH, too
     yield from _no_permission(
-        facts, [denial for denial in recent if denial.command in BULLMQ_COMMANDS]
+        facts, [denial for denial in recent_denials if denial.command in BULLMQ_COMMANDS]
     )
 
 
@@ -317,31 +323,31 @@ def denial_notes(activity: ServerActivity) -> Iterator[str]:
 
 def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Iterator[Diagnosis]:
     count = _new_errors(activity, "WRONGPASS")
-    if repeated := [denial for denial in logins if denial.count >= REPEATED]:
+    if repeated_denials := [denial for denial in logins if denial.count >= REPEATED]:
         lines = (
             f"{denial.count:,} failed logins as {_user(denial)} ({_last(denial)})"
-            for denial in repeated
+            for denial in repeated_denials
         )
         evidence = f"WRONGPASS: {listed(list(lines), SHOWN)}"
     elif count and replies.errors(activity.after, "WRONGPASS") >= REPEATED:
         evidence = _rate(activity, "WRONGPASS", count)
     else:
         return
-    cause, do = "wrong username or password, or the user is disabled", LOG_IN
-    if repeated and all(denial.is_user_missing for denial in repeated):
-        cause, do = "the user does not exist on the server", ADD_USER
-    elif repeated and all(denial.user for denial in repeated):
+    cause, advice = "wrong username or password, or the user is disabled", LOG_IN
+    if repeated_denials and all(denial.is_user_missing for denial in repeated_denials):
+        cause, advice = "the user does not exist on the server", ADD_USER
+    elif repeated_denials and all(denial.user for denial in repeated_denials):
         cause = "wrong password, or the user is disabled"
-    is_acute = bool(count) or not _has_bullmq_client(activity)
+    is_critical = bool(count) or not _has_bullmq_client(activity)
     finding = Diagnosis(
         "clients.denied",
-        Severity.CRITICAL if is_acute else Severity.SERIOUS,
+        Severity.CRITICAL if is_critical else Severity.SERIOUS,
         f"clients are refused: {cause}",
         evidence,
         WHY_DENIED,
-        f"{do}\nIf these clients are not yours, block their access to the port",
+        f"{advice}\nIf these clients are not yours, block their access to the port",
     )
-    is_over = not is_acute and all(denial.age > RETRY_SECONDS for denial in logins)
+    is_over = not is_critical and all(denial.age > RETRY_SECONDS for denial in logins)
     yield as_history(finding, f"clients were refused earlier: {cause}") if is_over else finding
 
 
@@ -358,15 +364,17 @@ def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Di
     for denial in denials:
         if denial.reason in ("command", "key"):
             by_user.setdefault(denial.user, []).append(denial)
-    for user, of_user in by_user.items():
-        refused = [f"{denial.reason} {denial.name} ({_last(denial)})" for denial in of_user]
-        rules = list(dict.fromkeys(rule for denial in of_user for rule in _rules(denial)))
+    for user, user_denials in by_user.items():
+        descriptions = [
+            f"{denial.reason} {denial.name} ({_last(denial)})" for denial in user_denials
+        ]
+        rules = list(dict.fromkeys(rule for denial in user_denials for rule in _rules(denial)))
         grant = facts.commands.redis("acl", "setuser", user, *rules)
         yield Diagnosis(
             "clients.denied",
             Severity.CRITICAL,
             f"user {user or '(deleted)'} is missing permissions that BullMQ needs",
-            f"NOPERM: access denied to {listed(refused, SHOWN)}",
+            f"NOPERM: access denied to {listed(descriptions, SHOWN)}",
             "A script that is denied cannot add or complete a job. If it is denied partway "
             "through, its earlier writes are not rolled back.",
             f"grant the ACL permissions {' '.join(rules)} {WHERE_MANAGED}"

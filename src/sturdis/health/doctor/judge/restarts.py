@@ -28,7 +28,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     """Yield a diagnosis if workers wait on a server that has been empty since its start."""
     if not _is_emptied(activity):
         return
-    uptime = activity.number("uptime_in_seconds")
+    uptime = activity.get_info_number("uptime_in_seconds")
     causes = (
         "Redis restarted without persistence, or without its data volume",
         "this is a new server, and no producer has connected to it yet",
@@ -38,7 +38,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         Severity.SERIOUS,
         "Redis started empty, and may have lost its jobs and schedulers",
         f"the server started {lasting(uptime)} ago. Workers of "
-        f"{some(map(str, activity.listened_to))} connected right after that, and have been idle "
+        f"{some(map(str, activity.queues_with_workers))} connected right after that, and have been idle "
         "ever since. No job has been added",
         f"Workers reconnect without an error after a restart, even if all data is gone.\n"
         f"{possible(causes)}",
@@ -54,18 +54,18 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
 
 def notes(activity: ServerActivity, commands: Commands) -> Iterator[str]:
     """Yield a note on a recent start, or on workers that have never had a job."""
-    uptime = activity.number("uptime_in_seconds")
+    uptime = activity.get_info_number("uptime_in_seconds")
     if _is_explained(activity) or _is_emptied(activity):
         return
     if is_unused(activity):
         yield _unused(activity)
     elif _started_under_workers(activity) and (uptime < HOUR or _has_lost_settings(activity)):
-        started = f"Redis started {lasting(uptime)} ago without any jobs"
-        if any(queue.after.release for queue in activity.seen_queues):  # producers started since
-            yield f"{started}. If it had jobs before, they are gone"
+        message = f"Redis started {lasting(uptime)} ago without any jobs"
+        if any(queue.after.release for queue in activity.visible_queues):  # producers started since
+            yield f"{message}. If it had jobs before, they are gone"
         else:
             yield steps(
-                f"{started}, and workers connected right after that. If it had jobs or schedulers "
+                f"{message}, and workers connected right after that. If it had jobs or schedulers "
                 "before, they are gone",
                 RESTORE_FIRST,
                 f"in that case, also {ADD_SCHEDULERS}",
@@ -89,13 +89,15 @@ def concerns(activity: ServerActivity) -> Iterator[Concern]:
 
 def _is_explained(activity: ServerActivity) -> bool:
     """Return whether another rule, or the history of `watch`, says why jobs may be missing."""
-    return activity.repeats or bool(activity.flushes) or activity.number("evicted_keys") > 0
+    return (
+        activity.repeats or bool(activity.flushes) or activity.get_info_number("evicted_keys") > 0
+    )
 
 
 def is_unused(activity: ServerActivity) -> bool:
     """Return whether workers are waiting on a server to which no job was ever added."""
-    has_jobs = any(queue.after.counter for queue in activity.seen_queues)
-    return bool(activity.unused_by_producers) and activity.coverage.is_complete and not has_jobs
+    has_jobs = any(queue.after.counter for queue in activity.visible_queues)
+    return bool(activity.never_used_queues) and activity.coverage.is_complete and not has_jobs
 
 
 def _unused(activity: ServerActivity) -> str:
@@ -104,10 +106,10 @@ def _unused(activity: ServerActivity) -> str:
         "the server lost its data, including the schedulers that your application must add again",
     ]
     # Rejected writes would also explain the lack of jobs.
-    if any(replies.errors(activity.after, word) for word in REFUSED_WRITES):
+    if any(replies.errors(activity.after, code) for code in REFUSED_WRITES):
         causes.insert(0, "the server has refused writes")
     return (
-        f"workers are waiting on {some(map(str, activity.unused_by_producers))}, but no job was "
+        f"workers are waiting on {some(map(str, activity.never_used_queues))}, but no job was "
         f"ever added to this server.\n{possible(causes)}"
     )
 
@@ -116,8 +118,8 @@ def _is_emptied(activity: ServerActivity) -> bool:
     """Return whether the server is empty, and not even a `new Queue()` has run since its start."""
     if _is_explained(activity) or not is_unused(activity):
         return False
-    is_refusing = any(replies.errors(activity.after, word) for word in REFUSED_WRITES)
-    has_producer = any(queue.after.release for queue in activity.seen_queues)
+    is_refusing = any(replies.errors(activity.after, code) for code in REFUSED_WRITES)
+    has_producer = any(queue.after.release for queue in activity.visible_queues)
     return _started_under_workers(activity) and not (has_producer or is_refusing)
 
 
@@ -126,17 +128,19 @@ def _has_lost_settings(activity: ServerActivity) -> bool:
 
     A Queue of BullMQ 5.20 or later records its version once, when it is constructed.
     """
-    used = [queue for queue in activity.seen_queues if queue.after.counter]
-    workers = (worker for queue in used for worker in activity.workers_of(queue.queue))
+    used_queues = [queue for queue in activity.visible_queues if queue.after.counter]
+    workers = (worker for queue in used_queues for worker in activity.get_workers(queue.queue))
     is_bullmq_5 = any(worker.command == "bzpopmin" for worker in workers)
-    return is_bullmq_5 and not any(queue.after.release for queue in used)
+    return is_bullmq_5 and not any(queue.after.release for queue in used_queues)
 
 
 def _started_under_workers(activity: ServerActivity) -> bool:
     """Return whether the server started empty in the last day and workers soon connected."""
-    uptime = activity.number("uptime_in_seconds")
+    uptime = activity.get_info_number("uptime_in_seconds")
     ages = [
-        worker.age or 0 for queue in activity.listened_to for worker in activity.workers_of(queue)
+        worker.age or 0
+        for queue in activity.queues_with_workers
+        for worker in activity.get_workers(queue)
     ]
     if not (0 < uptime < DAY and ages) or activity.after.get("role") != "master":
         return False
@@ -145,7 +149,7 @@ def _started_under_workers(activity: ServerActivity) -> bool:
 
 
 def _started_empty(activity: ServerActivity) -> bool:
-    info, queues = activity.after, activity.seen_queues
+    info, queues = activity.after, activity.visible_queues
     if _has_older_data(activity) or replies.number(info, "rdb_last_load_keys_loaded"):
         return False
     if info.get("master_replid2", "").strip("0"):  # A promoted replica has its master's data.
@@ -165,8 +169,8 @@ def _is_read_in_full(queue: QueueSamples) -> bool:
 
 def _has_older_data(activity: ServerActivity) -> bool:
     """Return whether a job or an event is from before the server's start."""
-    start = activity.number("uptime_in_seconds") + TOLERANCE_SECONDS
-    return any(_age_of_data(queue) > start for queue in activity.seen_queues)
+    start = activity.get_info_number("uptime_in_seconds") + TOLERANCE_SECONDS
+    return any(_age_of_data(queue) > start for queue in activity.visible_queues)
 
 
 def _age_of_data(queue: QueueSamples) -> float:

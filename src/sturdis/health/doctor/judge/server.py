@@ -78,11 +78,11 @@ def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterat
         fsync: The appendfsync setting, or empty if unknown.
         commands: Builds the commands suggested in messages.
     """
-    forked = any(
+    has_child_process = any(
         info.get(name) == "1" for info in (activity.before, activity.after) for name in FORKED
     )
     seconds = waiting(activity.disk_samples)
-    if fsync != "everysec" or forked or seconds < DUE_SECONDS:
+    if fsync != "everysec" or has_child_process or seconds < DUE_SECONDS:
         return
     redis = commands.redis
     yield Diagnosis(
@@ -103,9 +103,11 @@ def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterat
 def waiting(disk_samples: Sequence[DiskSample]) -> float:
     """Return how many seconds a write has been waiting for an fsync to start."""
     for before, after in pairwise(disk_samples):
-        since = [sample for sample in disk_samples if sample.at >= before.at]
-        began = any(sample.is_syncing or sample.turns != before.turns for sample in since)
-        if after.size > before.size and before.turns is not None and not began:
+        later_samples = [sample for sample in disk_samples if sample.at >= before.at]
+        has_fsync_started = any(
+            sample.is_syncing or sample.turns != before.turns for sample in later_samples
+        )
+        if after.size > before.size and before.turns is not None and not has_fsync_started:
             return disk_samples[-1].at - after.at
     return 0.0
 
@@ -114,12 +116,12 @@ def diagnose_disk(
     activity: ServerActivity, commands: Commands, *, is_managed: bool = False
 ) -> Iterator[Diagnosis]:
     """Yield a diagnosis if fsyncs take too long."""
-    signs = tuple(_signs(activity))
-    if not signs:
+    evidence = tuple(_signs(activity))
+    if not evidence:
         return
-    do = "find out what else writes to this disk, or move the data to a faster disk"
+    advice = "find out what else writes to this disk, or move the data to a faster disk"
     if not is_managed:
-        do += (
+        advice += (
             "\nTo measure the delays, turn on the latency monitor:\n"
             f"  {commands.redis('config', 'set', 'latency-monitor-threshold', '100')}\n"
             "Then read the results:\n"
@@ -129,21 +131,21 @@ def diagnose_disk(
         "disk.slow",
         Severity.SERIOUS,
         "the disk is not keeping up",
-        ". ".join((signs[0], *map(capitalized, signs[1:]))),
+        ". ".join((evidence[0], *map(capitalized, evidence[1:]))),
         "While an fsync is running, Redis acknowledges writes that exist only in memory. A "
         "crash or power failure can lose up to 2s of writes, or the duration of the longest "
         "fsync plus 1s. If an fsync takes more than 2s, all clients are blocked.",
-        do,
+        advice,
     )
 
 
 def _signs(activity: ServerActivity) -> Iterator[str]:
-    if risen := activity.risen("aof_delayed_fsync"):
-        yield f"aof_delayed_fsync increased by {risen} in {activity.seconds:.1f}s"
+    if increase := activity.get_counter_delta("aof_delayed_fsync"):
+        yield f"aof_delayed_fsync increased by {increase} in {activity.seconds:.1f}s"
     if len(activity.disk_samples) >= FEWEST_SAMPLES and (
-        100 * activity.fsyncs >= SLOW_SHARE * len(activity.disk_samples)
+        100 * activity.fsync_sample_count >= SLOW_SHARE * len(activity.disk_samples)
     ):
-        yield f"an fsync was running in {activity.fsyncs} of {len(activity.disk_samples)} samples"
+        yield f"an fsync was running in {activity.fsync_sample_count} of {len(activity.disk_samples)} samples"
     for event in EVENTS:
         latency = activity.latencies.get(event)
         if latency and latency.age <= RECENT_SECONDS and latency.last >= LONG_MILLISECONDS:
@@ -208,8 +210,10 @@ def unseen_in_cluster(deployment: DeploymentFacts) -> Iterator[Unseen]:
     """Yield why facts about the server's pod and volume are missing."""
     if isinstance(deployment.server, Unseen):
         yield from () if deployment.server == NO_POD else (deployment.server,)
-    inside = deployment.inside
-    for fact in (inside,) if isinstance(inside, Unseen) else (inside.disk, inside.stale):
+    container = deployment.inside
+    for fact in (
+        (container,) if isinstance(container, Unseen) else (container.disk, container.stale)
+    ):
         if isinstance(fact, Unseen) and fact != NO_POD:
             yield fact
 
@@ -223,18 +227,18 @@ def _findings(spec: Spec, facts: ServerFacts) -> Iterator[tuple[Check, Finding]]
 
 
 def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    stale = Unseen("") if isinstance(deployment.inside, Unseen) else deployment.inside.stale
+    stale_keys = Unseen("") if isinstance(deployment.inside, Unseen) else deployment.inside.stale
     pod = deployment.state.pod
-    if isinstance(stale, Unseen) or not stale or pod is None:
+    if isinstance(stale_keys, Unseen) or not stale_keys or pod is None:
         return
     states = {status["name"]: status.get("state") or {} for status in container_statuses(pod)}
-    started = (states.get("redis", {}).get("running") or {}).get("startedAt", "an unknown time")
+    started_at = (states.get("redis", {}).get("running") or {}).get("startedAt", "an unknown time")
     yield Diagnosis(
         "password.changed",
         SERIOUS,
         "passwords were changed while the server was running",
-        f"the server does not accept the Secret's current value of {', '.join(sorted(stale))}. "
-        f"The server started at {started}",
+        f"the server does not accept the Secret's current value of {', '.join(sorted(stale_keys))}. "
+        f"The server started at {started_at}",
         "The server keeps using the passwords it started with. Clients, the exporter and "
         "Sturdis get WRONGPASS errors if they read the new passwords from the Secret.",
         "add the new passwords without a restart. The old passwords stay valid until the "
@@ -255,8 +259,8 @@ def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     disk = deployment.inside if isinstance(deployment.inside, Unseen) else deployment.inside.disk
     if not isinstance(disk, Filesystem) or not disk.total:
         return
-    share = 100 * disk.free / disk.total
-    if share >= FREE_WARN:
+    free_percent = 100 * disk.free / disk.total
+    if free_percent >= FREE_WARN:
         return
     grow = (
         "increase storage.size in sturdis.yaml, then expand the volume:\n"
@@ -265,9 +269,9 @@ def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     rewrite = deployment.commands.redis("bgrewriteaof")
     yield Diagnosis(
         "volume.filling",
-        CRITICAL if share < FREE_FAIL else SERIOUS,
-        "the volume is almost full" if share < FREE_FAIL else "the volume is filling up",
-        f"{human_bytes(disk.free)} of {human_bytes(disk.total)} free ({share:.0f}%)",
+        CRITICAL if free_percent < FREE_FAIL else SERIOUS,
+        "the volume is almost full" if free_percent < FREE_FAIL else "the volume is filling up",
+        f"{human_bytes(disk.free)} of {human_bytes(disk.total)} free ({free_percent:.0f}%)",
         "A full volume stops all writes. Rewriting the append-only file also needs enough free "
         "space for a second copy of the data.",
         f"rewrite the append-only file to make it smaller:\n  {rewrite}\nOr {grow}"
@@ -289,7 +293,7 @@ def _has_room(deployment: DeploymentFacts, free: int) -> bool:
 
 
 def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
-    info = facts.seen_info
+    info = facts.info_or_empty
     count = info.get("evicted_keys", "0")
     if count == "0":
         return
@@ -336,27 +340,31 @@ def diagnose_running(
     diagnoses = [*_diagnose_running(spec, facts, activity)]
     has_lost_jobs = any(diagnosis.id in LOSSES for diagnosis in diagnoses)
     for diagnosis in diagnoses:
-        do = saving_first(managed.offered(diagnosis.do, facts), facts.commands)
-        yield replace(diagnosis, do=restoring_first(do) if has_lost_jobs else do)
+        advice = saving_first(managed.offered(diagnosis.do, facts), facts.commands)
+        yield replace(diagnosis, do=restoring_first(advice) if has_lost_jobs else advice)
 
 
 def _diagnose_running(
     spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
 ) -> Iterator[Diagnosis]:
-    of_server = [_with_advice(finding, spec, facts, activity) for finding in of_facts(spec, facts)]
+    server_findings = [
+        _with_advice(finding, spec, facts, activity) for finding in of_facts(spec, facts)
+    ]
     if isinstance(activity, Unseen):
-        yield from of_server
+        yield from server_findings
     else:
-        if is_cache(facts) and activity.listened_to:  # Whole queues may have been evicted.
-            of_server += _evicted(spec, facts)
+        if is_cache(facts) and activity.queues_with_workers:  # Whole queues may have been evicted.
+            server_findings += _evicted(spec, facts)
         if jobs.is_only_paused(activity):
-            of_server = [finding for finding in of_server if finding.id != "bullmq.formats"]
-        yield from refusals.with_error_rates(of_server, activity, facts.commands)
+            server_findings = [
+                finding for finding in server_findings if finding.id != "bullmq.formats"
+            ]
+        yield from refusals.with_error_rates(server_findings, activity, facts.commands)
         denied = list(refusals.diagnose_denied(facts, activity))
         yield from denied
         yield from transactions.diagnose(activity, facts.commands)
-        of_queues = jobs.diagnose_queues(activity, facts.commands)
-        for diagnosis in refusals.without_symptoms(of_queues, of_server):
+        queue_findings = jobs.diagnose_queues(activity, facts.commands)
+        for diagnosis in refusals.without_symptoms(queue_findings, server_findings):
             yield refusals.with_denials(diagnosis, denied)
         is_managed = bool(hidden_settings(facts))
         yield from diagnose_disk(activity, facts.commands, is_managed=is_managed)
@@ -388,8 +396,8 @@ def running_notes(activity: ServerActivity | Unseen, commands: Commands) -> tupl
 
 def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tuple[str, ...]:
     """Return a note if the server's append-only file is not readable from this machine."""
-    keeps_file = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "1"
-    if facts.provider or not keeps_file or not isinstance(files, NotVisible):
+    is_aof_enabled = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "1"
+    if facts.provider or not is_aof_enabled or not isinstance(files, NotVisible):
         return ()
     return (
         (
@@ -412,10 +420,10 @@ def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) 
     return facts.coverage
 
 
-def _with_failure(coverage: Coverage, unseen: Unseen) -> Coverage:
+def _with_failure(coverage: Coverage, unavailable: Unseen) -> Coverage:
     """Mark the coverage as incomplete, so that unreadable queues are not treated as absent."""
     if coverage.is_complete:
-        return structs.replace(coverage, failures=(unseen.reason,))
+        return structs.replace(coverage, failures=(unavailable.reason,))
     return coverage
 
 
@@ -424,27 +432,31 @@ def _with_advice(
 ) -> Diagnosis:
     """Refine the result of a `verify` check with the evidence that only `doctor` collects."""
     if diagnosis.id == "memory.used" and isinstance(activity, ServerActivity):
-        shown = memory.with_shares(diagnosis, activity)
-        return memory.with_cleanup(shown, activity, facts.commands, raise_limit(spec, facts))
+        detailed_diagnosis = memory.with_shares(diagnosis, activity)
+        return memory.with_cleanup(
+            detailed_diagnosis, activity, facts.commands, raise_limit(spec, facts)
+        )
     if diagnosis.id == "memory.maxmemory" and isinstance(activity, ServerActivity):
         return memory.with_retention(memory.with_shares(diagnosis, activity), activity)
     if diagnosis.id == "keys.expiry":
         return abandoned.without_expiry_advice(diagnosis, facts)
     if diagnosis.id == "clients" and isinstance(activity, ServerActivity):
-        has_room = 2 * activity.number("connected_clients") < activity.number("maxclients")
-        has_stopped = activity.number("rejected_connections") and not activity.risen(
-            "rejected_connections"
+        has_headroom = 2 * activity.get_info_number("connected_clients") < activity.get_info_number(
+            "maxclients"
         )
-        if has_room and has_stopped:
+        has_stopped = activity.get_info_number(
+            "rejected_connections"
+        ) and not activity.get_counter_delta("rejected_connections")
+        if has_headroom and has_stopped:
             return as_history(diagnosis, "connections were rejected earlier")
     if diagnosis.id == "persistence.write":
-        do = (
+        advice = (
             "do not restart the server. Fix the disk first: free up space, or resolve the I/O "
             "errors in the server's log\n"
             "Then repair the append-only file, even if writes work again:\n"
             f"  {facts.commands.sturdis('doctor', '--heal')}"
         )
-        return replace(diagnosis, do=do)
+        return replace(diagnosis, do=advice)
     return diagnosis
 
 
@@ -517,13 +529,13 @@ class LoggedWriteFailures:
 
 def read_log(log: str) -> LoggedWriteFailures:
     """Find AOF write failures in a server's log or the tail of it."""
-    failures, started = LoggedWriteFailures(), False
+    failures, is_rewrite_started = LoggedWriteFailures(), False
     for line in log.splitlines():
         if FAILED.search(line):
-            failures, started = LoggedWriteFailures(line=line.strip()), False
+            failures, is_rewrite_started = LoggedWriteFailures(line=line.strip()), False
         elif REWRITE_STARTED in line:
-            started = True
-        elif SERVING in line or (REWRITE_FINISHED in line and started):
+            is_rewrite_started = True
+        elif SERVING in line or (REWRITE_FINISHED in line and is_rewrite_started):
             failures = LoggedWriteFailures(is_repaired=failures.is_repaired or bool(failures.line))
     return failures
 
@@ -550,15 +562,15 @@ def diagnose_cut_writes(
     info = {} if isinstance(facts.info, Unseen) else dict(facts.info)
     if facts.provider and not facts.provider.is_container:  # The provider manages the files.
         return
-    logged = read_log(log)
+    failures = read_log(log)
     is_read = isinstance(files, DataFiles) and not files.unread
-    if info.get("aof_last_write_status") != "ok" or is_read or logged.is_repaired:
+    if info.get("aof_last_write_status") != "ok" or is_read or failures.is_repaired:
         return
-    if not logged.line and not is_likely(info):
+    if not failures.line and not is_likely(info):
         return
     commands, reset = facts.commands, ""
     heal = commands.sturdis("doctor", "--heal")
-    if not logged.line:  # INFO does not show when the last rewrite happened
+    if not failures.line:  # INFO does not show when the last rewrite happened
         reset = (
             "\nThen reset the statistics. Without access to the server's log or files, Sturdis "
             "keeps reporting this problem until you do:\n"
@@ -568,8 +580,8 @@ def diagnose_cut_writes(
         "aof.cut_short",
         Severity.SERIOUS,
         "do not restart: the disk was full, and the append-only file may no longer load",
-        f"the server's log shows: {logged.line}"
-        if logged.line
+        f"the server's log shows: {failures.line}"
+        if failures.line
         else (
             f"writes were refused earlier (errorstat_MISCONF {info[f'errorstat_{MISCONF}']}) and "
             "are now accepted again"

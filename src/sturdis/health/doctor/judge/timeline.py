@@ -14,8 +14,10 @@ MIN_LOCKS_PER_STALL = 3
 
 def now_of(activity: ServerActivity) -> float | None:
     """Return the server's time at the end of the sample, in seconds since the epoch."""
-    read_ms = (queue.history.read_ms for queue in activity.seen_queues if queue.history)
-    return activity.number("server_time_usec") / 1e6 or max(read_ms, default=0) / 1000 or None
+    read_ms = (queue.history.read_ms for queue in activity.visible_queues if queue.history)
+    return (
+        activity.get_info_number("server_time_usec") / 1e6 or max(read_ms, default=0) / 1000 or None
+    )
 
 
 def moments(activity: ServerActivity) -> Iterator[Moment]:
@@ -23,8 +25,8 @@ def moments(activity: ServerActivity) -> Iterator[Moment]:
     if (now := now_of(activity)) is None:
         return
     if "uptime_in_seconds" in activity.after:
-        yield Moment(now - activity.number("uptime_in_seconds"), "Redis started")
-    for queue in activity.seen_queues:
+        yield Moment(now - activity.get_info_number("uptime_in_seconds"), "Redis started")
+    for queue in activity.visible_queues:
         read_at = queue.history.read_ms / 1000 if queue.history and queue.history.read_ms else now
         yield from (
             Moment(now - age, event, queue.name) for age, event in _workers(queue, activity)
@@ -33,7 +35,7 @@ def moments(activity: ServerActivity) -> Iterator[Moment]:
 
 
 def _workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[tuple[float, str]]:
-    workers = activity.workers_of(queue.queue)
+    workers = activity.get_workers(queue.queue)
     ages = [worker.age for worker in workers if worker.age is not None]
     if len(set(ages)) > 1:
         yield max(ages), f"the first of {len(ages)} current workers connected"
@@ -48,11 +50,11 @@ def _jobs(queue: QueueSamples) -> Iterator[tuple[float, str]]:
         yield min(completions), "a job last completed"
     yield from _first_and_last([failure.age for failure in history.failures], "failure")
     yield from _first_and_last(list(history.stalls.values()), "stall")
-    if started := [job.started for job in history.active if job.started is not None]:
-        yield max(started), "the oldest active job was picked up"
-    if waits := [job.waited for job in (*history.waiting, *history.prioritized)]:
+    if start_ages := [job.started for job in history.active if job.started is not None]:
+        yield max(start_ages), "the oldest active job was picked up"
+    if waits := [job.wait_seconds for job in (*history.waiting, *history.prioritized)]:
         yield max(waits), "the oldest waiting job began to wait"
-    if queue.after.is_paused and (pauses := history.of_kind("paused")):
+    if queue.after.is_paused and (pauses := history.filter_events("paused")):
         yield pauses[-1].age, "the queue was paused"
 
 
@@ -70,7 +72,7 @@ def completes_steadily(queue: QueueSamples, activity: ServerActivity) -> bool:
     the completions could come from a different worker.
     """
     history = queue.history or History()
-    workers = activity.workers_of(queue.queue)
+    workers = activity.get_workers(queue.queue)
     events = history.all_events or history.events
     if len(workers) != 1 or not events:
         return False
@@ -85,8 +87,8 @@ def _is_steady(history: History, start: float, end: float) -> bool:
     """Return whether jobs completed between two ages without a pause that could lose a lock."""
     events = history.all_events or history.events
     completions = (event.age for event in events if event.kind == "completed")
-    marks = sorted((start, end, *(age for age in completions if end < age < start)))
-    longest_pause = max(older - newer for newer, older in pairwise(marks))
+    ages = sorted((start, end, *(age for age in completions if end < age < start)))
+    longest_pause = max(older - newer for newer, older in pairwise(ages))
     locks = (job.lock for job in history.active if job.lock and job.lock < start - end)
     # Locks are renewed at half their duration, so a shorter pause cannot make one expire.
     return longest_pause < max((start - end) / MIN_LOCKS_PER_STALL, *locks, 0) / 2
@@ -95,14 +97,14 @@ def _is_steady(history: History, start: float, end: float) -> bool:
 def _find_lock_losses(queue: QueueSamples) -> list[tuple[float, float]]:
     """Return (start age, detection age) for each job that lost its lock."""
     history = queue.history or History()
-    started: dict[str, float] = {}
+    start_ages: dict[str, float] = {}
     periods = []
     for event in history.all_events or history.events:
         if event.kind == "active":
-            started[event.job] = event.age
-        elif event.kind == "stalled" and event.job in started:
-            periods.append((started[event.job], event.age))
-    unlocked = [started[job] for job in queue.after.unlocked if job in started]
+            start_ages[event.job] = event.age
+        elif event.kind == "stalled" and event.job in start_ages:
+            periods.append((start_ages[event.job], event.age))
+    unlocked = [start_ages[job] for job in queue.after.unlocked if job in start_ages]
     if unlocked and not periods:
         return [(min(unlocked), 0.0)]
     return periods

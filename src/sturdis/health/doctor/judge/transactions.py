@@ -47,16 +47,16 @@ def is_checking(info: Mapping[str, str]) -> bool:
     release = servers.release_of(*servers.told(info))
     if release is None or servers.other_product(info) or info.get("aof_enabled") != "1":
         return False
-    return not release.too_old and release.version <= LAST_THAT_CHECKS[release.product]
+    return not release.is_too_old and release.version <= LAST_THAT_CHECKS[release.product]
 
 
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield diagnoses for restores undone by a restart, and for other skipped writes."""
-    stranded = _stranded(activity)
-    for db, queues in stranded.items():
+    stranded_queues = _stranded(activity)
+    for db, queues in stranded_queues.items():
         yield _undone(activity, db, queues, commands)
     # After a rewrite, the file matches memory again. Stranded jobs were already checked above.
-    is_explained = bool(stranded) or activity.number("aof_rewrites") > 0
+    is_explained = bool(stranded_queues) or activity.get_info_number("aof_rewrites") > 0
     if _skipped(activity) - OF_A_RESTORE or (_has_skipped(activity) and not is_explained):
         yield _was_skipped(activity, commands)
     elif activity.denied_to_default:
@@ -73,7 +73,7 @@ def _has_skipped(activity: ServerActivity) -> bool:
     if not isinstance(activity.skipped_at_start, Unseen):
         return bool(activity.skipped_at_start)
     # Only errors sent to the AOF loader, a master or a replica count as unexpected.
-    unexpected = activity.number("unexpected_error_replies")
+    unexpected = activity.get_info_number("unexpected_error_replies")
     return 0 < unexpected <= replies.errors(activity.after, "NOPERM")
 
 
@@ -83,17 +83,24 @@ def _stranded(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
     A later restart resets the statistics that show a skipped transaction. So these queues are
     recognized by their location: the highest databases, which no client has selected.
     """
-    used = {client.db for client in activity.seen_clients}
-    filled = {int(name[2:]) for name in activity.after if name[:2] == "db" and name[2:].isdecimal()}
-    last = max(filled, default=0)
+    selected_dbs = {client.db for client in activity.visible_clients}
+    non_empty_dbs = {
+        int(name[2:]) for name in activity.after if name[:2] == "db" and name[2:].isdecimal()
+    }
+    last_db = max(non_empty_dbs, default=0)
     if not _has_skipped(activity):
         if isinstance(activity.clients, Unseen):
             return {}
-        last = max(last, LAST_DATABASE)
+        last_db = max(last_db, LAST_DATABASE)
     by_database: dict[int, list[QueueSamples]] = {}
-    for queue in activity.seen_queues:
+    for queue in activity.visible_queues:
         db = queue.queue.db
-        if db and db not in used and filled >= set(range(db, last + 1)) and _is_as_restored(queue):
+        if (
+            db
+            and db not in selected_dbs
+            and non_empty_dbs >= set(range(db, last_db + 1))
+            and _is_as_restored(queue)
+        ):
             by_database.setdefault(db, []).append(queue)
     return by_database
 
@@ -136,40 +143,46 @@ def _undone(
     )
 
 
-def _home(activity: ServerActivity, stranded: Sequence[QueueSamples]) -> int | None:
+def _home(activity: ServerActivity, stranded_queues: Sequence[QueueSamples]) -> int | None:
     """Return the database where these queues are in use, or None for the connected one."""
-    spare, bases = stranded[0].queue.db, {queue.queue.base for queue in stranded}
-    of_workers = [client.db for queue in stranded for client in activity.named_for(queue.queue)]
-    others = activity.seen_queues
-    of_keys = [
+    staging_db, bases = stranded_queues[0].queue.db, {queue.queue.base for queue in stranded_queues}
+    worker_dbs = [
+        client.db for queue in stranded_queues for client in activity.get_named_clients(queue.queue)
+    ]
+    others = activity.visible_queues
+    key_dbs = [
         queue.queue.db
         for queue in others
-        if queue.queue.base in bases and queue.queue.db != spare and not _is_as_restored(queue)
+        if queue.queue.base in bases and queue.queue.db != staging_db and not _is_as_restored(queue)
     ]
-    return next(iter((*of_workers, *of_keys)), None)
+    return next(iter((*worker_dbs, *key_dbs)), None)
 
 
-def _bring_back(spare: int, home: int | None, commands: Commands) -> str:
+def _bring_back(staging_db: int, live_db: int | None, commands: Commands) -> str:
     """Return the commands that merge a staging database's jobs into the live database."""
-    file = f"database-{spare}.jobs"
+    file = f"database-{staging_db}.jobs"
     if commands.address is None:  # Only a URL can select a database to restore into.
-        number = str(home or 0)
-        back = commands.sturdis("queues restore", file, "--source-db", number, "--new-ids")
+        number = str(live_db or 0)
+        restore_command = commands.sturdis(
+            "queues restore", file, "--source-db", number, "--new-ids"
+        )
         return (
             "Stop your producers and workers, then export the current jobs:\n"
             f"  {commands.sturdis('queues export', '-o', file)}\n"
             "Swap the restored keys into place:\n"
-            f"  {commands.redis('swapdb', number, str(spare))}\n"
-            f"If the export contains any jobs, add them back:\n  {back}"
+            f"  {commands.redis('swapdb', number, str(staging_db))}\n"
+            f"If the export contains any jobs, add them back:\n  {restore_command}"
         )
-    db = address.parse(commands.address).db if home is None else home
-    export = in_database(commands, spare, "queues export", "-o", file)
-    back = in_database(commands, db, "queues restore", file, "--source-db", str(spare), "--new-ids")
+    db = address.parse(commands.address).db if live_db is None else live_db
+    export = in_database(commands, staging_db, "queues export", "-o", file)
+    restore_command = in_database(
+        commands, db, "queues restore", file, "--source-db", str(staging_db), "--new-ids"
+    )
     return (
-        f"Export the restored jobs from database {spare}:\n"
+        f"Export the restored jobs from database {staging_db}:\n"
         f"  {export}\n"
         f"Add them to the jobs in database {db}:\n"
-        f"  {back}"
+        f"  {restore_command}"
     )
 
 
@@ -182,18 +195,18 @@ def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
         )
     else:
         what = "the server may have skipped writes in its append-only file at startup"
-        count = activity.number("unexpected_error_replies")
+        count = activity.get_info_number("unexpected_error_replies")
         evidence = (
             f"unexpected_error_replies is {count}, and the server counted at least as many NOPERM "
             "errors. ACL LOG could not be read"
         )
     file = "since-the-start.jobs"
-    if activity.number("aof_rewrites"):
+    if activity.get_info_number("aof_rewrites"):
         effect = (
             "The file has been rewritten since then, so those writes can only be recovered from "
             "a backup."
         )
-        do = (
+        advice = (
             f"fix the default user's permissions. {ALLOW}\n"
             "Then reset the ACL log to clear this finding:\n"
             f"  {commands.redis('acl', 'log', 'reset')}"
@@ -201,7 +214,7 @@ def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
     else:
         effect = "The skipped writes are still in the file, but only until its next rewrite."
         stop = commands.redis("config", "set", "auto-aof-rewrite-percentage", "0")
-        do = (
+        advice = (
             f"turn off automatic rewrites immediately:\n  {stop}\n"
             "Stop your producers and workers, and copy the data directory\n"
             "Export the jobs that the server has now:\n"
@@ -215,7 +228,7 @@ def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
             "data directory"
         )
     why = f"{CAUSE} Nearly all BullMQ writes are stored in the file as transactions. {effect}"
-    return Diagnosis("aof.skipped", Severity.CRITICAL, what, evidence, why, do)
+    return Diagnosis("aof.skipped", Severity.CRITICAL, what, evidence, why, advice)
 
 
 def _will_be_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:

@@ -50,26 +50,31 @@ def rates(queue: QueueSamples) -> Rates | None:
     history = queue.history or History()
     if history.events:
         # Exclude events from before the backlog, which would mask its growth.
-        ages = [job.waited for job in (*history.waiting, *history.prioritized)]
+        ages = [job.wait_seconds for job in (*history.waiting, *history.prioritized)]
         window = min(history.events[0].age, max([*ages, queue.seconds]))
         if window >= SHORTEST_WINDOW:
             return _of_events(history, window)
     if not queue.seconds:
         return None
     before, after = queue.before, queue.after
-    postponed = after.counts.get("delayed", 0) - before.counts.get("delayed", 0)
-    grown = after.waiting - before.waiting
-    arrived = max(0, grown, after.counter - before.counter - postponed)
+    delayed_growth = after.counts.get("delayed", 0) - before.counts.get("delayed", 0)
+    waiting_growth = after.waiting - before.waiting
+    arrivals = max(0, waiting_growth, after.counter - before.counter - delayed_growth)
     return Rates(
-        arrived / queue.seconds, (arrived - grown) / queue.seconds, queue.seconds, grown > 1
+        arrivals / queue.seconds,
+        (arrivals - waiting_growth) / queue.seconds,
+        queue.seconds,
+        waiting_growth > 1,
     )
 
 
 def _of_events(history: History, window: float) -> Rates:
-    arrived, fetched = (_sliced(history.of_kind(kind), window) for kind in ("waiting", "active"))
-    arriving, fetching = median(arrived) * SLICES / window, sum(fetched) / window
-    growing = sum(came > fetching * window / SLICES for came in arrived)
-    return Rates(arriving, fetching, window, growing >= SLICES - 1)
+    arrivals, fetches = (
+        _sliced(history.filter_events(kind), window) for kind in ("waiting", "active")
+    )
+    arrival_rate, fetch_rate = median(arrivals) * SLICES / window, sum(fetches) / window
+    growing_intervals = sum(count > fetch_rate * window / SLICES for count in arrivals)
+    return Rates(arrival_rate, fetch_rate, window, growing_intervals >= SLICES - 1)
 
 
 def _sliced(events: Sequence[Event], window: float) -> list[int]:
@@ -94,19 +99,19 @@ def backlog(
         or waiting / throughput.fetched < BACKLOG_SECONDS
     ):
         return None
-    cause, do = _cause(queue, activity, throughput)
+    cause, advice = _cause(queue, activity, throughput)
     evidence = (
         f"{queue.name}: {jobs_are(waiting)} waiting. In the last {lasting(throughput.seconds)}, "
         f"jobs arrived at {_rate(throughput.arriving)} and were picked up at "
         f"{_rate(throughput.fetched)}"
     )
     show = queue_task(commands, "show", queue.queue)
-    watch = f"{do}\nCheck whether the backlog is shrinking:\n  {show}"
+    full_advice = f"{advice}\nCheck whether the backlog is shrinking:\n  {show}"
     history = queue.history or History()
-    waits = [job.waited for job in history.waiting or history.prioritized]
+    waits = [job.wait_seconds for job in history.waiting or history.prioritized]
     oldest = max(waits, default=None)
     was_burst = (oldest or 0) < BURST_SECONDS and waiting <= queue.before.waiting
-    began = since(activity, oldest)
+    started_at = since(activity, oldest)
     if throughput.is_growing and not was_burst:
         evidence += f". A new job will wait about {lasting(waiting / throughput.fetched)}"
         if max(oldest or 0, waiting / throughput.fetched) < BURST_SECONDS:
@@ -114,18 +119,20 @@ def backlog(
         evidence += _until_full(queue, activity, throughput.arriving - throughput.fetched)
         what = "the backlog is growing"
         return Diagnosis(
-            "queue.backlog", Severity.SERIOUS, what, evidence, cause, watch, since=began
+            "queue.backlog", Severity.SERIOUS, what, evidence, cause, full_advice, since=started_at
         )
-    net = throughput.fetched - throughput.arriving
+    drain_rate = throughput.fetched - throughput.arriving
     evidence += (
-        f". The backlog will clear in about {lasting(waiting / net)}"
-        if net > 0
+        f". The backlog will clear in about {lasting(waiting / drain_rate)}"
+        if drain_rate > 0
         else ". The backlog is not shrinking"
     )
-    if net <= 0 or waiting / net < DRAIN_SECONDS or queue.may_hang:
+    if drain_rate <= 0 or waiting / drain_rate < DRAIN_SECONDS or queue.may_be_hung:
         return f"{evidence}.\n{cause}"
     what = "the backlog is shrinking slowly"
-    return Diagnosis("queue.backlog", Severity.MINOR, what, evidence, cause, watch, since=began)
+    return Diagnosis(
+        "queue.backlog", Severity.MINOR, what, evidence, cause, full_advice, since=started_at
+    )
 
 
 def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
@@ -138,7 +145,7 @@ def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
     is_growing = added > 0 and unfinished(queue.after.counts) > unfinished(queue.before.counts)
     if not added:
         evidence += ". No job was added while Sturdis sampled the queue"
-    do = "increase the limiter's max option, or add fewer jobs. Adding workers will not help"
+    advice = "increase the limiter's max option, or add fewer jobs. Adding workers will not help"
     why = (
         "The limiter delays each job that exceeds the rate individually, so a large batch also "
         "keeps the server's CPU busy until every job has been moved."
@@ -146,17 +153,17 @@ def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
     if is_growing and last >= BURST_SECONDS:
         why = f"Jobs arrive faster than the limiter allows. {why}"
         return Diagnosis(
-            "queue.backlog", Severity.SERIOUS, "the backlog is growing", evidence, why, do
+            "queue.backlog", Severity.SERIOUS, "the backlog is growing", evidence, why, advice
         )
     if last < DRAIN_SECONDS:
-        return f"{evidence}. {why} If the rate is too low, {do}"
+        return f"{evidence}. {why} If the rate is too low, {advice}"
     return Diagnosis(
         "queue.backlog",
         Severity.MINOR,
         "the backlog is shrinking slowly",
         evidence,
         why,
-        do,
+        advice,
         now=True,
     )
 
@@ -174,10 +181,10 @@ def _cause(queue: QueueSamples, activity: ServerActivity, throughput: Rates) -> 
     limits, active = history.limits, [sample.counts.get("active", 0) for sample in samples]
     more_workers = "run more workers, or increase their concurrency"
     raise_limit = f"increase the rate limit (set with {limit_option(queue)})"
-    is_counted = limits.used > 0 or any(sample.is_limited for sample in samples)
+    has_limiter = limits.used > 0 or any(sample.is_limited for sample in samples)
     # If workers were the bottleneck, they would never be idle.
-    idled = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
-    if limits.is_reached or idled:
+    was_idle = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
+    if limits.is_reached or was_idle:
         limit = (
             f" of {counted(limits.rate[0], 'job')} per {limits.rate[1]:g}s" if limits.rate else ""
         )
@@ -193,8 +200,8 @@ def _cause(queue: QueueSamples, activity: ServerActivity, throughput: Rates) -> 
             f"The queue has reached its global concurrency limit of {limits.concurrency}.",
             "increase the limit with queue.setGlobalConcurrency(). Adding workers will not help",
         )
-    capacity = _capacity(history, max(active), len(activity.workers_of(queue.queue)), throughput)
-    if is_counted:
+    capacity = _capacity(history, max(active), len(activity.get_workers(queue.queue)), throughput)
+    if has_limiter:
         causes = possible(("the queue has reached its rate limit", "there are too few workers"))
         return (
             f"{capacity}\n{causes}",
@@ -211,12 +218,12 @@ def _capacity(history: History, active: int, workers: int, throughput: Rates) ->
     # Ignore jobs from before the backlog, since a slowdown is often its cause.
     window = max(throughput.seconds, BURST_SECONDS)
     if durations := [run.seconds for run in history.runs[:NEWEST_RUNS] if run.age <= window]:
-        usual = median(durations)
-        text += f" A typical job takes {lasting_precisely(usual)}"
-        needed = throughput.arriving * usual
+        median_duration = median(durations)
+        text += f" A typical job takes {lasting_precisely(median_duration)}"
+        required_concurrency = throughput.arriving * median_duration
         text += (
-            f", so keeping up requires a total concurrency of {needed:.0f}."
-            if needed > active + 1
+            f", so keeping up requires a total concurrency of {required_concurrency:.0f}."
+            if required_concurrency > active + 1
             else "."
         )
     return text
@@ -224,18 +231,19 @@ def _capacity(history: History, active: int, workers: int, throughput: Rates) ->
 
 def _until_full(queue: QueueSamples, activity: ServerActivity, growth: float) -> str:
     shares = activity.memory if isinstance(activity.memory, Sequence) else ()
-    own = [
+    queue_shares = [
         share
         for share in shares
         if share.queue == queue.queue and share.kind in ("waiting", "prioritized")
     ]
-    size, jobs = sum(share.size for share in own), sum(share.count for share in own)
-    room = activity.number("maxmemory") - counted_memory(activity.after)
-    if room <= 0 or not (size and jobs) or growth <= 0:
-        return ""
-    return (
-        f". At this rate, the server will reach maxmemory in {lasting(room * jobs / size / growth)}"
+    size, jobs = (
+        sum(share.size for share in queue_shares),
+        sum(share.count for share in queue_shares),
     )
+    free_bytes = activity.get_info_number("maxmemory") - counted_memory(activity.after)
+    if free_bytes <= 0 or not (size and jobs) or growth <= 0:
+        return ""
+    return f". At this rate, the server will reach maxmemory in {lasting(free_bytes * jobs / size / growth)}"
 
 
 STARVED_SECONDS, OVERTAKEN = 60, 10
@@ -251,14 +259,20 @@ def starved(
     if history is None or queue.after.is_paused or not history.prioritized:
         return
     last = history.prioritized[-1]
-    fetched = [event for event in history.of_kind("active") if event.age < STARVED_SECONDS]
-    entered = {event.job: event.age for event in history.of_kind("waiting")}
-    returned = (
-        event.age for event in history.of_kind("waiting") if event.job == last.id and event.detail
+    fetch_events = [
+        event for event in history.filter_events("active") if event.age < STARVED_SECONDS
+    ]
+    enqueue_ages = {event.job: event.age for event in history.filter_events("waiting")}
+    requeue_ages = (
+        event.age
+        for event in history.filter_events("waiting")
+        if event.job == last.id and event.detail
     )
-    waits = [entered[event.job] - event.age for event in fetched if event.job in entered]
-    waited = min((last.waited, *returned))
-    if len(waits) < OVERTAKEN or waited < max(STARVED_SECONDS, OVERTAKEN * median(waits)):
+    waits = [
+        enqueue_ages[event.job] - event.age for event in fetch_events if event.job in enqueue_ages
+    ]
+    wait_seconds = min((last.wait_seconds, *requeue_ages))
+    if len(waits) < OVERTAKEN or wait_seconds < max(STARVED_SECONDS, OVERTAKEN * median(waits)):
         return
     count = queue.after.counts.get("prioritized", 0)
     yield Diagnosis(
@@ -266,7 +280,7 @@ def starved(
         Severity.SERIOUS,
         "prioritized jobs are being starved by newer jobs",
         f"{queue.name}: {counted(count, 'prioritized job is', 'prioritized jobs are')} "
-        f"waiting. Job {printable(last.id)} has waited {lasting(waited)}. Jobs that were "
+        f"waiting. Job {printable(last.id)} has waited {lasting(wait_seconds)}. Jobs that were "
         f"picked up recently waited only about {lasting_precisely(max(0, median(waits)))}",
         "Jobs without a priority run before all prioritized jobs. Among prioritized jobs, "
         "lower numbers run first. A job is picked up only when no job with a higher priority "
@@ -274,7 +288,7 @@ def starved(
         "give every job in the queue a priority, or move these jobs to a separate queue\n"
         "List the prioritized jobs:\n"
         f"  {queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}",
-        since=since(activity, waited) if activity else None,
+        since=since(activity, wait_seconds) if activity else None,
     )
 
 
@@ -299,28 +313,28 @@ def overlong(
         if (oldest := max(ages.values(), default=0)) >= UNUSUAL_SECONDS:
             yield f"{queue.name}: the oldest active job has been running for {lasting(oldest)}"
         return
-    usual = max(OVERLONG_SECONDS, OVERLONG_FACTOR * max(durations))
-    if not (old := {job: age for job, age in ages.items() if age >= usual}):
+    threshold = max(OVERLONG_SECONDS, OVERLONG_FACTOR * max(durations))
+    if not (long_jobs := {job: age for job, age in ages.items() if age >= threshold}):
         return
     causes = [
         "the processor is waiting for a response that never arrives",
         "this type of job normally takes longer",
     ]
-    if queue.after.is_of_bull:
+    if queue.after.is_bull:
         causes.insert(1, "the processor never calls done()")
-    show = queue_task(commands, "show", queue.queue, max(old, key=old.__getitem__))
+    show = queue_task(commands, "show", queue.queue, max(long_jobs, key=long_jobs.__getitem__))
     yield Diagnosis(
         "jobs.overlong",
-        Severity.SERIOUS if queue.stands_still else Severity.MINOR,
+        Severity.SERIOUS if queue.is_stuck else Severity.MINOR,
         "active jobs are running much longer than usual",
-        f"{queue.name}: {len(old)} of "
-        f"{counted(queue.after.counts.get('active', 0), 'active job')} ({some(old)}) "
-        f"{'has' if len(old) == 1 else 'have'} been running for up to "
-        f"{lasting(max(old.values()))}. The last {len(durations)} completed jobs took at most "
+        f"{queue.name}: {len(long_jobs)} of "
+        f"{counted(queue.after.counts.get('active', 0), 'active job')} ({some(long_jobs)}) "
+        f"{'has' if len(long_jobs) == 1 else 'have'} been running for up to "
+        f"{lasting(max(long_jobs.values()))}. The last {len(durations)} completed jobs took at most "
         f"{lasting_precisely(max(durations))}",
         "Jobs have no timeout by default. A job keeps its lock and its worker slot until the "
         "processor returns.\n"
         f"{possible(causes)}",
         f"inspect the oldest job:\n  {show}\n{RESTART}",
-        since=since(activity, max(old.values())) if activity else None,
+        since=since(activity, max(long_jobs.values())) if activity else None,
     )

@@ -33,12 +33,12 @@ def unusual(
     Some facts are omitted for queues in `troubled` or `failing`, because their findings already
     include them.
     """
-    for word, errors in refusals.rising_counts(activity).items():
+    for code, errors in refusals.rising_counts(activity).items():
         fact = f"the server answered other clients with {errors}"
-        if word == "ERR" and activity.risen("total_connections_received"):
+        if code == "ERR" and activity.get_counter_delta("total_connections_received"):
             fact += ". Before Redis 7.2, each new connection gets a harmless ERR for CLIENT SETINFO"
         yield "", fact
-    for queue in activity.seen_queues:
+    for queue in activity.visible_queues:
         facts = of_queue(
             queue, has_finding=queue.name in troubled, is_failing=queue.name in failing
         )
@@ -54,9 +54,13 @@ def of_queue(
 ) -> Iterator[tuple[str, bool]]:
     """Yield each fact of a queue, and whether it is unusual."""
     history = queue.history or History()
-    if queue.stands_still and not has_finding:  # A finding would already include this.
-        waiting, busy = max(queue.after.waiting, queue.after.held), queue.standstill.busy
-        running = "" if busy is None else f"the newest active job has run for {lasting(busy)}"
+    if queue.is_stuck and not has_finding:  # A finding would already include this.
+        waiting, active_seconds = max(queue.after.waiting, queue.after.held), queue.standstill.busy
+        running = (
+            ""
+            if active_seconds is None
+            else f"the newest active job has run for {lasting(active_seconds)}"
+        )
         yield sentences(f"{jobs_are(waiting)} waiting, and none was picked up", running), True
     job = max(history.jobs, key=lambda job: (job.stalls, job.starts - job.attempts), default=None)
     if job and (job.starts or job.stalls):
@@ -64,9 +68,11 @@ def of_queue(
         fact = f"job {printable(job.id)} {starts}stalled {counted(job.stalls, 'time')}"
         yield fact, job.stalls > 0 and (job.started or 0) < DAY
     if failures := outcomes.failures_of(queue):
-        age, kept = failures[0].age, queue.failed_jobs
+        age, failed_count = failures[0].age, queue.failed_jobs
         fact = sentences(
-            f"{counted(kept, 'failed job is', 'failed jobs are')} stored" if kept else "",
+            f"{counted(failed_count, 'failed job is', 'failed jobs are')} stored"
+            if failed_count
+            else "",
             f"the latest failure was {lasting(age)} ago",
             outcomes.completed_since(history, age),
         )
@@ -83,7 +89,7 @@ def _of_scheduler(scheduler: Scheduler, prefix: str, history: History) -> tuple[
     pending = sum(job.id.startswith(prefix) for job in history.pending if job not in history.active)
     fact = f"scheduler {scheduler} has {counted(pending, 'pending job')} in the sample"
     starts = {job.id: job.started for job in history.jobs if job.started is not None}
-    starts |= {event.job: event.age for event in history.of_kind("active")}
+    starts |= {event.job: event.age for event in history.filter_events("active")}
     runs = {
         int(due) / 1000: age
         for job, age in starts.items()
@@ -109,7 +115,7 @@ def _is_off_schedule(queue: QueueSamples) -> bool:
 def _is_growing(queue: QueueSamples) -> bool:
     """Return whether the queue has an unexpected backlog that is growing."""
     rates, after = trends.rates(queue), queue.after
-    if rates is None or after.is_paused or queue.expected.accepted_wait is not None:
+    if rates is None or after.is_paused or queue.expected.allowed_wait is not None:
         return False
     return (
         after.waiting >= BACKLOG_JOBS and after.waiting > queue.before.waiting and rates.is_growing
@@ -121,20 +127,20 @@ def _matching_bugs(queue: QueueSamples) -> Iterator[str]:
     is_limited = queue.before.is_limited or bool(queue.history and queue.history.limits.used)
     symptoms = {
         Symptom.EXTRA_RUN: _is_off_schedule(queue),
-        Symptom.BEHIND_LONG_JOB: queue.stands_still and queue.after.is_worked_on and is_limited,
+        Symptom.BEHIND_LONG_JOB: queue.is_stuck and queue.after.is_processing and is_limited,
     }
-    release = queue.after.release if queue.after.major else ""
+    version = queue.after.release if queue.after.major else ""
     for symptom in filter(symptoms.get, symptoms):
-        for bug in releases.with_symptom(release, symptom):
+        for bug in releases.with_symptom(version, symptom):
             yield (
-                f"BullMQ {release} has a known bug that could explain this: {bug.what} "
+                f"BullMQ {version} has a known bug that could explain this: {bug.what} "
                 f"({bug.reference}). Upgrade to {bug.better} or later"
             )
 
 
 def concerns(activity: ServerActivity) -> Iterator[Concern]:
     """Yield concerns for queues that look unhealthy, even if they have no finding."""
-    for queue in activity.seen_queues:
+    for queue in activity.visible_queues:
         history = queue.history or History()
         longest_run = max((job.started or 0 for job in history.active), default=0)
         statuses = {
@@ -148,19 +154,21 @@ def concerns(activity: ServerActivity) -> Iterator[Concern]:
 
 
 def _has_many_failures(queue: QueueSamples) -> bool:
-    share = outcomes.failure_share(queue)
-    if share is None or share.last >= HOUR or outcomes.has_stopped(queue, share):
+    stats = outcomes.failure_share(queue)
+    if stats is None or stats.last >= HOUR or outcomes.has_stopped(queue, stats):
         return False
-    is_many = share.failed >= NOTABLE_FAILURES or 2 * share.failed >= share.finished
-    return is_many and 100 * share.failed >= NOTABLE_PERCENT * share.finished
+    has_enough_failures = stats.failed >= NOTABLE_FAILURES or 2 * stats.failed >= stats.finished
+    return has_enough_failures and 100 * stats.failed >= NOTABLE_PERCENT * stats.finished
 
 
 def states(activity: ServerActivity) -> Iterator[QueueState]:
     """Yield a table row for each queue, including queues that have workers but no keys."""
-    are_hidden = isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave"
-    for queue in activity.seen_queues:
-        workers, counts = len(activity.workers_of(queue.queue)), queue.after.counts
-        is_unknown = are_hidden or (activity.nameless_workers and not workers)
+    are_workers_hidden = (
+        isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave"
+    )
+    for queue in activity.visible_queues:
+        workers, counts = len(activity.get_workers(queue.queue)), queue.after.counts
+        is_unknown = are_workers_hidden or (activity.nameless_workers and not workers)
         yield QueueState(
             queue.queue,
             waiting=queue.after.waiting + counts.get("paused", 0),
@@ -172,23 +180,27 @@ def states(activity: ServerActivity) -> Iterator[QueueState]:
             last_completion=last_completion([queue]),
         )
     if activity.coverage.is_complete and not isinstance(activity.queues, Unseen):
-        with_keys = {queue.queue for queue in activity.queues}
-        for name in (name for name in activity.listened_to if name not in with_keys):
-            yield QueueState(name, workers=len(activity.workers_of(name)))
+        existing_queues = {queue.queue for queue in activity.queues}
+        for name in (name for name in activity.queues_with_workers if name not in existing_queues):
+            yield QueueState(name, workers=len(activity.get_workers(name)))
 
 
 def doubtful(activity: ServerActivity) -> Iterator[str]:
     """Yield the queues that appear stuck, but not for long enough to report a finding."""
-    for queue in activity.seen_queues:
-        has_worker = activity.workers_of(queue.queue) or activity.nameless_workers
-        is_deserted = queue.stands_still and not (has_worker or queue.after.is_paused)
-        is_deserted &= not isinstance(activity.clients, Unseen)
-        if (queue.may_hang or is_deserted) and queue.expected.accepted_wait is None:
+    for queue in activity.visible_queues:
+        has_worker = activity.get_workers(queue.queue) or activity.nameless_workers
+        lacks_workers = queue.is_stuck and not (has_worker or queue.after.is_paused)
+        lacks_workers &= not isinstance(activity.clients, Unseen)
+        if (queue.may_be_hung or lacks_workers) and queue.expected.allowed_wait is None:
             yield queue.name
 
 
 def last_completion(queues: Sequence[QueueSamples]) -> float | None:
     """Return the seconds since a job of any queue completed; None if none was seen."""
     ages = [age for queue in queues if queue.history for age in queue.history.completions]
-    ages += [heard.seconds for queue in queues if (heard := queue.published) and heard.completed]
+    ages += [
+        published.seconds
+        for queue in queues
+        if (published := queue.published) and published.completed
+    ]
     return max(0.001, min(ages)) if ages else None

@@ -33,23 +33,27 @@ def explain(
     Returns:
         A diagnosis, a note if the wait may be intentional, or None if the queue is not stuck.
     """
-    if not queue.stands_still or queue.after.is_paused:
-        return _paused(queue, activity, commands) if queue.stands_still else None
-    connected, still = activity.workers_of(queue.queue), queue.standstill
-    runs = bool(connected) or still.checked is not None
-    evicts = activity.after.get("maxmemory_policy", "").startswith("allkeys")  # No OOM errors
+    if not queue.is_stuck or queue.after.is_paused:
+        return _paused(queue, activity, commands) if queue.is_stuck else None
+    worker_clients, times = activity.get_workers(queue.queue), queue.standstill
+    has_workers = bool(worker_clients) or times.checked is not None
+    can_evict = activity.after.get("maxmemory_policy", "").startswith("allkeys")  # No OOM errors
     # At maxmemory, a new worker cannot fetch jobs or set `stalled-check`, so it can only be
     # detected by its connection name.
-    if (runs or queue.queue in activity.only_named) and memory.is_full(activity) and not evicts:
+    if (
+        (has_workers or queue.queue in activity.producer_only_queues)
+        and memory.is_full(activity)
+        and not can_evict
+    ):
         return _refused(queue, activity)
     limit = _rate_limit(queue)
-    if limit is not None and runs and queue.history and queue.history.limits.is_reached:
+    if limit is not None and has_workers and queue.history and queue.history.limits.is_reached:
         return _limited(queue, limit, activity, commands)
-    if queue.is_at_concurrency and (runs or _may_be_served(queue, activity)):
+    if queue.is_at_concurrency and (has_workers or _may_be_served(queue, activity)):
         return _maxed(queue, activity, commands)
     if _is_busy(queue, activity):
         return _busy(queue, activity, commands)
-    if limit is not None and runs:
+    if limit is not None and has_workers:
         return _limited(queue, limit, activity, commands)
     return workers.explain(queue, activity, commands)
 
@@ -65,19 +69,19 @@ def _rate_limit(queue: QueueSamples) -> float | None:
 def _may_be_served(queue: QueueSamples, activity: ServerActivity) -> bool:
     """Return whether a job may be locked by a worker with an unnamed connection."""
     is_unknown = queue.after.active is None or activity.has_unnamed_clients
-    return queue.after.is_worked_on and is_unknown
+    return queue.after.is_processing and is_unknown
 
 
 def _is_busy(queue: QueueSamples, activity: ServerActivity) -> bool:
     """Return whether all workers are busy. A worker with a free slot is in a blocking read."""
-    connected = activity.workers_of(queue.queue)
-    if not connected:
+    worker_clients = activity.get_workers(queue.queue)
+    if not worker_clients:
         return _may_be_served(queue, activity)
-    is_free = queue.history is not None and any(worker.blocks for worker in connected)
-    if queue.after.is_worked_on:
+    is_free = queue.history is not None and any(worker.is_blocked for worker in worker_clients)
+    if queue.after.is_processing:
         return not is_free
     # A worker with a blocked event loop is busy too, although its locks expire.
-    return bool(queue.after.active) and not any(worker.blocks for worker in connected)
+    return bool(queue.after.active) and not any(worker.is_blocked for worker in worker_clients)
 
 
 STOP_ONE_WORKER = (
@@ -86,25 +90,35 @@ STOP_ONE_WORKER = (
 
 
 def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
-    waited, unserved = queue.standstill.waited, workers.unserved_for(queue)
+    waited, stuck_seconds = queue.standstill.waited, workers.unserved_for(queue)
     oldest = f". The next job in line was added {lasting(waited)} ago" if waited else ""
     # The pause event may be missing: Bull records no events, and BullMQ trims them.
-    pauses = queue.history.of_kind("paused") if queue.history else []
-    held = min(pauses[-1].age, unserved) if pauses and unserved is not None else unserved
-    by = queue.after.paused_by
-    quoted = by.replace("`", "'")  # Text in backticks is never wrapped onto a new line.
-    close = f"Call {'queue' if queue.after.is_of_bull else 'worker'}.close() in the handler instead"
-    who = f"The queue was paused `{quoted}`" if by else "A user or an application paused the queue"
+    pauses = queue.history.filter_events("paused") if queue.history else []
+    paused_seconds = (
+        min(pauses[-1].age, stuck_seconds)
+        if pauses and stuck_seconds is not None
+        else stuck_seconds
+    )
+    paused_by = queue.after.paused_by
+    quoted = paused_by.replace("`", "'")  # Text in backticks is never wrapped onto a new line.
+    close_advice = (
+        f"Call {'queue' if queue.after.is_bull else 'worker'}.close() in the handler instead"
+    )
+    cause = (
+        f"The queue was paused `{quoted}`"
+        if paused_by
+        else "A user or an application paused the queue"
+    )
     return Diagnosis(
         "queue.paused",
-        Severity.CRITICAL if (unserved or 0) >= LONG_SECONDS else Severity.MINOR,
+        Severity.CRITICAL if (stuck_seconds or 0) >= LONG_SECONDS else Severity.MINOR,
         "jobs are waiting in a paused queue",
         f"{queue.name}: {jobs_are(queue.after.held)} waiting{oldest}",
-        f"{who}. It stays paused until you resume it, even if the workers or the server restart.",
+        f"{cause}. It stays paused until you resume it, even if the workers or the server restart.",
         "if the pause is no longer needed, resume the queue:\n"
         f"  {queue_task(commands, 'resume', queue.queue)}"
-        + ("" if by else f"\n{STOP_ONE_WORKER}. {close}"),
-        since=since(activity, held),
+        + ("" if paused_by else f"\n{STOP_ONE_WORKER}. {close_advice}"),
+        since=since(activity, paused_seconds),
         now=True,
     )
 
@@ -140,17 +154,20 @@ RESTART = (
 
 
 def _maxed(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
-    connected = activity.workers_of(queue.queue)
-    limit, busy = queue.history.limits.concurrency if queue.history else 0, queue.standstill.busy
+    worker_clients = activity.get_workers(queue.queue)
+    limit, active_seconds = (
+        queue.history.limits.concurrency if queue.history else 0,
+        queue.standstill.busy,
+    )
     evidence = (
         f"{queue.name}: {jobs_are(queue.after.waiting)} waiting because the queue has reached its "
         f"global concurrency limit of {limit}"
     )
-    if busy is not None:
-        evidence += f". The most recent active job was picked up {lasting(busy)} ago"
-    if free := sum(worker.blocks for worker in connected):
-        evidence += f". Workers with free slots: {free} of {len(connected)}"
-    if busy is None or busy < LONG_SECONDS:
+    if active_seconds is not None:
+        evidence += f". The most recent active job was picked up {lasting(active_seconds)} ago"
+    if free_workers := sum(worker.is_blocked for worker in worker_clients):
+        evidence += f". Workers with free slots: {free_workers} of {len(worker_clients)}"
+    if active_seconds is None or active_seconds < LONG_SECONDS:
         return evidence
     return Diagnosis(
         "queue.concurrency",
@@ -165,7 +182,7 @@ def _maxed(queue: QueueSamples, activity: ServerActivity, commands: Commands) ->
         f"{RESTART}\n"
         "If the jobs are expected to take this long, increase the limit or call "
         "queue.removeGlobalConcurrency()",
-        since=since(activity, min(busy, queue.standstill.waited or busy)),
+        since=since(activity, min(active_seconds, queue.standstill.waited or active_seconds)),
     )
 
 
@@ -181,33 +198,33 @@ CALL_DONE = (
 
 def _may_lack_done(queue: QueueSamples) -> bool:
     after = queue.after
-    return after.is_of_bull and after.is_worked_on and not after.counts.get("completed")
+    return after.is_bull and after.is_processing and not after.counts.get("completed")
 
 
 def _busy(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
-    connected = activity.workers_of(queue.queue)
-    still, active = queue.standstill, queue.after.counts.get("active", 0)
-    if still.busy is None:
+    worker_clients = activity.get_workers(queue.queue)
+    times, active = queue.standstill, queue.after.counts.get("active", 0)
+    if times.busy is None:
         return None
     evidence = (
         f"{queue.name}: {jobs_are(queue.after.waiting)} waiting while the workers are busy with "
         f"{counted(active, 'active job')}. The most recent active job was picked up "
-        f"{lasting(still.busy)} ago"
+        f"{lasting(times.busy)} ago"
     )
-    if not connected:
+    if not worker_clients:
         evidence += (
             ". No connection is identified as a worker, so the workers may have just stopped"
         )
-    done = f"{CALL_DONE}\n" if _may_lack_done(queue) else ""
-    hangs = (
-        f"{HANGS}. The processor may also never call done()" if queue.after.is_of_bull else HANGS
+    done_advice = f"{CALL_DONE}\n" if _may_lack_done(queue) else ""
+    hang_causes = (
+        f"{HANGS}. The processor may also never call done()" if queue.after.is_bull else HANGS
     )
-    if still.busy < LONG_SECONDS:
+    if times.busy < LONG_SECONDS:
         return (
             f"{evidence}.\n"
-            f"{done}If the active jobs should have finished by now, {hangs}. {FREE_SLOTS}"
+            f"{done_advice}If the active jobs should have finished by now, {hang_causes}. {FREE_SLOTS}"
         )
     return Diagnosis(
         "workers.busy",
@@ -216,19 +233,19 @@ def _busy(
         evidence,
         (
             "The active jobs still hold their locks. If they are not expected to take this long, "
-            f"{hangs}. {FREE_SLOTS}."
+            f"{hang_causes}. {FREE_SLOTS}."
         )
-        if queue.after.is_worked_on
+        if queue.after.is_processing
         else (
             "The locks on the active jobs have expired, although the workers are connected. The "
             "workers are either blocked by CPU-intensive code or stuck."
         ),
         "list the active jobs:\n"
         f"  {_find_active(queue, commands)}\n"
-        f"{done}{RESTART}\n"
+        f"{done_advice}{RESTART}\n"
         "If the jobs are expected to take this long, run more workers or increase their "
         "concurrency",
-        since=since(activity, min(still.busy, still.waited or still.busy)),
+        since=since(activity, min(times.busy, times.waited or times.busy)),
     )
 
 
@@ -239,7 +256,7 @@ def limit_option(queue: QueueSamples) -> str:
         return "rateLimit()"
     if limits.rate:
         return "queue.setGlobalRateLimit()"
-    owner = "queue's" if queue.after.is_of_bull else "workers'"
+    owner = "queue's" if queue.after.is_bull else "workers'"
     return f"the {owner} limiter option"
 
 
@@ -262,7 +279,7 @@ def _limited(
         evidence += f" ({counted(limits.used, 'job')} in the current window)"
     if seconds < LONG_SECONDS:
         return evidence
-    end = on_key(commands, queue.queue, "del", "limiter")
+    clear_command = on_key(commands, queue.queue, "del", "limiter")
     return Diagnosis(
         "queue.limited",
         Severity.MINOR,
@@ -270,7 +287,7 @@ def _limited(
         evidence,
         why,
         "if this is not intended, clear the current limit:\n"
-        f"  {end}\n"
+        f"  {clear_command}\n"
         "Then restart the workers that remain idle\n"
         f"Your application sets the limit with {limit_option(queue)}, so change it there too",
         since=since(activity, workers.unserved_for(queue)),

@@ -77,11 +77,16 @@ def standstill(queue: QueueSamples, activity: ServerActivity) -> str:
 
 def _last_finished(queue: QueueSamples) -> float | None:
     """Return the seconds since a job last finished, or None if auto-removal may hide one."""
-    history, last_kept = queue.history or History(), queue.standstill.finished
-    if ends := history.of_kind("completed", "failed"):
-        return max(0, ends[-1].age if last_kept is None else min(ends[-1].age, last_kept))
+    history, retained_age = queue.history or History(), queue.standstill.finished
+    if finish_events := history.filter_events("completed", "failed"):
+        return max(
+            0,
+            finish_events[-1].age
+            if retained_age is None
+            else min(finish_events[-1].age, retained_age),
+        )
     jobs = (*history.pending, *history.failed)
-    return last_kept if all(job.is_kept for job in jobs) else None
+    return retained_age if all(job.is_kept for job in jobs) else None
 
 
 def explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
@@ -94,21 +99,21 @@ def explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -
 
 def unserved_for(queue: QueueSamples) -> float | None:
     """Return how many seconds jobs have waited without any being fetched, or None."""
-    still, history = queue.standstill, queue.history or History()
+    times, history = queue.standstill, queue.history or History()
     # A job with a delay was added long before it began to wait.
-    ready = max((job.waited for job in history.waiting), default=still.waited)
-    waited = max(ready, history.overdue)
-    ages = (age for age in (still.finished, history.last_work) if age is not None)
+    ready = max((job.wait_seconds for job in history.waiting), default=times.waited)
+    waited = max(ready, history.overdue_seconds)
+    ages = (age for age in (times.finished, history.last_activity_age) if age is not None)
     return min((waited, *ages)) if waited > 0 else None
 
 
 def _explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
-    workers = activity.workers_of(queue.queue)
+    workers = activity.get_workers(queue.queue)
     if _lacks_scheduler(queue, activity):
         return _no_scheduler(queue, activity)
     if workers and (replica := connections.former_master(queue, activity)):
         return _on_former_master(queue, activity, replica)
-    if any(worker.blocks for worker in workers):
+    if any(worker.is_blocked for worker in workers):
         return _not_woken(queue, activity, commands) or _idle(queue, activity, commands)
     if workers:
         return _silent(queue, activity) or _idle(queue, activity, commands)
@@ -119,7 +124,7 @@ def _unconnected(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
     """Explain waiting jobs when CLIENT LIST shows no worker of their queue."""
-    uptime = activity.number("uptime_in_seconds")
+    uptime = activity.get_info_number("uptime_in_seconds")
     is_ignored = _ignores_jobs(queue)
     may_reconnect = 0 < uptime <= RECONNECT_SECONDS and not (
         is_ignored and _defects(queue, activity)
@@ -139,11 +144,13 @@ def _ignores_jobs(queue: QueueSamples) -> bool:
 
     The `stalled-check` key alone is not proof, because it outlives a killed worker by up to 30s.
     """
-    history, still = queue.history, queue.standstill
-    if history is None or history.checked is None or still.checked is None:
+    history, times = queue.history, queue.standstill
+    if history is None or history.checked is None or times.checked is None:
         return False
-    waited, worked = max(still.waited, history.overdue), history.last_work
-    return history.checked + 2 < waited and (worked is None or worked > history.checked + 2)
+    waited, last_work_age = max(times.waited, history.overdue_seconds), history.last_activity_age
+    return history.checked + 2 < waited and (
+        last_work_age is None or last_work_age > history.checked + 2
+    )
 
 
 def _only_overdue(queue: QueueSamples) -> bool:
@@ -154,7 +161,7 @@ def _lacks_scheduler(queue: QueueSamples, activity: ServerActivity) -> bool:
     if queue.history is None or not queue.history.needs_scheduler or not _only_overdue(queue):
         return False
     names = (f"{name}:qs" for name in queue.queue.worker_names)
-    return bool(activity.workers_of(queue.queue)) and not any(map(activity.workers.get, names))
+    return bool(activity.get_workers(queue.queue)) and not any(map(activity.workers.get, names))
 
 
 def _no_scheduler(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
@@ -176,26 +183,26 @@ def _not_woken(
     history, counts = queue.history, queue.after.counts
     if history is None:
         return None
-    blocked = [worker for worker in activity.workers_of(queue.queue) if worker.blocks]
-    on_list = all(worker.command != "bzpopmin" for worker in blocked)
+    blocked = [worker for worker in activity.get_workers(queue.queue) if worker.is_blocked]
+    is_blocked_on_list = all(worker.command != "bzpopmin" for worker in blocked)
     evidence = sentences(standstill(queue, activity), _connections(blocked))
     if _only_overdue(queue):
         return _late_clock(queue, evidence, commands)
-    if counts.get("waiting") if on_list else history.has_marker:
+    if counts.get("waiting") if is_blocked_on_list else history.has_marker:
         return _other_keys(evidence, library_of(queue, activity))
-    longest = min(worker.idle for worker in blocked)
-    if max(longest, queue.standstill.waited) < POLL_SECONDS:
+    min_idle = min(worker.idle for worker in blocked)
+    if max(min_idle, queue.standstill.waited) < POLL_SECONDS:
         return (
             f"{evidence}. Nothing woke the workers, so they will pick up jobs after their "
             "drainDelay (5s by default)"
         )
-    if on_list:
+    if is_blocked_on_list:
         why = (
             "The jobs have a priority, so they are in the prioritized set that BullMQ 4 "
             "introduced. The workers wait only on the waiting list, like workers of Bull and of "
             "BullMQ 1 to 3, and never see these jobs."
         )
-    elif longest >= POLL_SECONDS:
+    elif min_idle >= POLL_SECONDS:
         why = (
             "The producer did not set the marker that wakes workers, so they sleep until their "
             "drainDelay is over. Bull and BullMQ 1 to 4 do not set that marker."
@@ -229,14 +236,22 @@ def _other_keys(evidence: str, library: Library) -> Diagnosis:
 
 def _late_clock(queue: QueueSamples, evidence: str, commands: Commands) -> Diagnosis | None:
     """Diagnose a slow worker clock from a fresh `stalled-check` key with an old timestamp."""
-    marked, left = queue.history.checked if queue.history else None, queue.standstill.checked
-    if marked is None or left is None or left > CHECK_SECONDS or marked < CLOCK_SECONDS:
+    check_age, check_ttl = (
+        queue.history.checked if queue.history else None,
+        queue.standstill.checked,
+    )
+    if (
+        check_age is None
+        or check_ttl is None
+        or check_ttl > CHECK_SECONDS
+        or check_age < CLOCK_SECONDS
+    ):
         return None
     return Diagnosis(
         "workers.clock",
         Severity.SERIOUS,
         "delayed jobs are overdue, and a worker's clock seems to be behind",
-        f"{evidence}. A worker's current check for stalled jobs is dated {lasting(marked)} ago",
+        f"{evidence}. A worker's current check for stalled jobs is dated {lasting(check_age)} ago",
         "Workers use their own clock to decide whether a delayed job is due. Unless "
         "stalledInterval is that long, this worker's clock is behind the server's.",
         "synchronize the clocks of your workers and the Redis server with NTP\n"
@@ -249,8 +264,8 @@ def _defects(queue: QueueSamples, activity: ServerActivity) -> Sequence[releases
 
 
 def _defect_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    for defect in _defects(queue, activity):
-        yield f"a known bug in BullMQ {queue.after.release}: {defect.what} ({defect.reference})"
+    for bug in _defects(queue, activity):
+        yield f"a known bug in BullMQ {queue.after.release}: {bug.what} ({bug.reference})"
 
 
 def _upgrade(queue: QueueSamples, activity: ServerActivity) -> str:
@@ -261,7 +276,7 @@ def _upgrade(queue: QueueSamples, activity: ServerActivity) -> str:
 def _follow(library: Library) -> str:
     """Return the advice that moves workers to the new master after the next failover."""
     disconnect = "after a failover, you can also run CLIENT KILL TYPE normal on the former master"
-    return library.change("follow_failover") or disconnect
+    return library.format_option_advice("follow_failover") or disconnect
 
 
 def _on_former_master(queue: QueueSamples, activity: ServerActivity, replica: str) -> Diagnosis:
@@ -271,7 +286,7 @@ def _on_former_master(queue: QueueSamples, activity: ServerActivity, replica: st
         "jobs are waiting, and workers seem to write to the former master",
         sentences(
             standstill(queue, activity),
-            _connections(activity.workers_of(queue.queue)),
+            _connections(activity.get_workers(queue.queue)),
             "no worker checks for stalled jobs on this server",
             replica,
         ),
@@ -292,7 +307,7 @@ def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
         "the process is suspended, as on a serverless platform between requests",
         "the worker's event loop is blocked",
     ]
-    if not queue.after.is_of_bull:  # Bull still checks for stalled jobs while paused.
+    if not queue.after.is_bull:  # Bull still checks for stalled jobs while paused.
         causes.append("worker.pause(true) was called")
     causes += _defect_causes(queue, activity)
     return Diagnosis(
@@ -301,7 +316,7 @@ def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
         "jobs are waiting, and the workers' connections have gone silent",
         sentences(
             standstill(queue, activity),
-            _connections(activity.workers_of(queue.queue)),
+            _connections(activity.get_workers(queue.queue)),
             f"no worker has asked for a job or checked for stalled jobs for {lasting(seconds)}",
         ),
         "The server has answered the workers' last read, and an idle worker would read again "
@@ -310,7 +325,7 @@ def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
             "check whether the worker process still logs anything, or answers requests. If it "
             "does, the connection was dropped or the worker is paused",
             RESTART_SAFELY,
-            library_of(queue, activity).change("dead_connections"),
+            library_of(queue, activity).format_option_advice("dead_connections"),
             _upgrade(queue, activity),
             OTHERWISE,
             "on a serverless platform, move the workers to a process that always runs",
@@ -323,7 +338,7 @@ UNNOTICED = "A worker in this state logs nothing, and passes its health checks."
 
 
 def _idle_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    workers = activity.workers_of(queue.queue)
+    workers = activity.get_workers(queue.queue)
     if not workers:  # a worker that is paused or suspended keeps its connection
         yield from _defect_causes(queue, activity)
         yield "the worker did not reconnect after it lost its connection"
@@ -331,7 +346,7 @@ def _idle_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]
         if isinstance(activity.clients, Unseen) or activity.nameless_workers:
             yield "the worker is paused, or its event loop is blocked"
         return
-    if queue.after.is_of_bull:
+    if queue.after.is_bull:
         yield "queue.pause(true) was called"
         yield "the connection has the lazyConnect option, which Bull does not support"
         yield "createClient returns a shared connection for bclient"
@@ -348,100 +363,113 @@ def _idle_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]
 
 
 def _has_never_run(queue: QueueSamples, workers: Sequence[Client]) -> bool:
-    return not (queue.after.is_of_bull or all(worker.has_fetched for worker in workers))
+    return not (queue.after.is_bull or all(worker.has_fetched for worker in workers))
 
 
 def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
-    workers, is_of_bull = activity.workers_of(queue.queue), queue.after.is_of_bull
+    workers, is_bull = activity.get_workers(queue.queue), queue.after.is_bull
     causes = list(_idle_causes(queue, activity))
     restart = "restart the workers"
     if not workers:
         restart = "check whether the workers keep restarting. If they do not, restart them"
-    elif is_of_bull and not any(worker.has_fetched for worker in workers):
+    elif is_bull and not any(worker.has_fetched for worker in workers):
         restart += ", or start them if they are not running"
-    elif not is_of_bull:
+    elif not is_bull:
         restart += ", unless your application paused them and will call worker.resume()"
-    if blocked := [worker for worker in workers[:WORKERS_SHOWN] if worker.blocks]:
+    if blocked := [worker for worker in workers[:WORKERS_SHOWN] if worker.is_blocked]:
         kills = (commands.redis("client", "kill", "addr", worker.address) for worker in blocked)
         restart += "\nOr only make them reconnect:\n  " + "\n  ".join(kills)
     # If it has not run a stalled check either, the worker was probably never started.
-    is_unstarted = _has_never_run(queue, workers) and queue.has_lost_its_mark
-    run = "call worker.run(), or remove `autorun: false`" if _has_never_run(queue, workers) else ""
-    unnamed = "a worker checked for stalled jobs while these jobs waited, but it is not connected"
+    is_unstarted = _has_never_run(queue, workers) and queue.is_stalled_check_missing
+    run_advice = (
+        "call worker.run(), or remove `autorun: false`" if _has_never_run(queue, workers) else ""
+    )
+    disconnected_note = (
+        "a worker checked for stalled jobs while these jobs waited, but it is not connected"
+    )
     return Diagnosis(
         "workers.idle",
         Severity.CRITICAL,
         "jobs are waiting, but the running workers do not pick them up",
-        sentences(standstill(queue, activity), _connections(workers) if workers else unnamed),
+        sentences(
+            standstill(queue, activity), _connections(workers) if workers else disconnected_note
+        ),
         f"{UNNOTICED}\n{likely(causes[0], causes[1:]) if is_unstarted else possible(causes)}",
         steps(
-            run,
-            f"otherwise, {restart}" if run else restart,
+            run_advice,
+            f"otherwise, {restart}" if run_advice else restart,
             _upgrade(queue, activity),
-            "remove lazyConnect, and give bclient its own connection" if is_of_bull else "",
+            "remove lazyConnect, and give bclient its own connection" if is_bull else "",
         ),
     )
 
 
 def _connections(workers: Sequence[Client]) -> str:
-    described = (
-        f"{worker.address} {'blocked in' if worker.blocks else 'idle since'} "
+    descriptions = (
+        f"{worker.address} {'blocked in' if worker.is_blocked else 'idle since'} "
         f"{worker.command.upper()} for {lasting(worker.idle)}"
         for worker in workers[:WORKERS_SHOWN]
     )
-    return f"{counted(len(workers), 'worker connection')}: {', '.join(described)}"
+    return f"{counted(len(workers), 'worker connection')}: {', '.join(descriptions)}"
 
 
 def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
     """Diagnose workers that listen to a similarly named queue, which has never had a job."""
-    ours, unused = queue.queue, activity.unused_by_producers
-    namesakes = [other for other in unused if other.name == ours.name]
-    theirs = suggest.nearest(ours, (namesakes or unused)[:SPELLINGS])
-    if theirs is None:
+    job_queue, unused = queue.queue, activity.never_used_queues
+    same_name_queues = [other for other in unused if other.name == job_queue.name]
+    worker_queue = suggest.nearest(job_queue, (same_name_queues or unused)[:SPELLINGS])
+    if worker_queue is None:
         return None
     differences = (
-        (theirs.db != ours.db, "database"),
-        (theirs.prefix != ours.prefix, "prefix"),
-        (theirs.name != ours.name, "queue name"),
+        (worker_queue.db != job_queue.db, "database"),
+        (worker_queue.prefix != job_queue.prefix, "prefix"),
+        (worker_queue.name != job_queue.name, "queue name"),
     )
-    differs = " and ".join(what for is_different, what in differences if is_different)
-    there = str(theirs) if theirs.db == ours.db or theirs.db else f"{theirs} (this database)"
-    do = f"if those workers should process these jobs, give them the producer's {differs}"
-    if theirs.prefix != ours.prefix:
-        do += f" (prefix: {ours.prefix!r})"
-        if Library(of_connections(activity.named_for(theirs))).may_be_ioredis:
-            do += ", and do not set keyPrefix on any connection"
+    mismatch = " and ".join(what for is_different, what in differences if is_different)
+    location = (
+        str(worker_queue)
+        if worker_queue.db == job_queue.db or worker_queue.db
+        else f"{worker_queue} (this database)"
+    )
+    advice = f"if those workers should process these jobs, give them the producer's {mismatch}"
+    if worker_queue.prefix != job_queue.prefix:
+        advice += f" (prefix: {job_queue.prefix!r})"
+        if Library(of_connections(activity.get_named_clients(worker_queue))).may_be_ioredis:
+            advice += ", and do not set keyPrefix on any connection"
     return Diagnosis(
         "workers.none",
         Severity.CRITICAL,
-        f"jobs are waiting, but the workers use another {differs}",
+        f"jobs are waiting, but the workers use another {mismatch}",
         sentences(
             standstill(queue, activity),
             "no worker is connected to this queue",
-            f"workers are waiting on {there}, to which no job was ever added",
+            f"workers are waiting on {location}, to which no job was ever added",
         ),
         "A worker only sees jobs with exactly the same database, prefix and queue name, including "
         "case and braces.",
-        _unless_full(steps(do, "otherwise, start the workers of this queue"), activity),
+        _unless_full(steps(advice, "otherwise, start the workers of this queue"), activity),
     )
 
 
-def _unless_full(do: str, activity: ServerActivity) -> str:
-    return NOT_NOW if memory.is_full(activity) else do
+def _unless_full(advice: str, activity: ServerActivity) -> str:
+    return NOT_NOW if memory.is_full(activity) else advice
 
 
 def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
     library, history = library_of(queue, activity), queue.history or History()
-    was_served = history.last_work is not None or queue.standstill.checked is not None
+    had_workers = history.last_activity_age is not None or queue.standstill.checked is not None
     # Workers with another database, prefix or queue name would be among the connections.
-    may_be_here = (
-        isinstance(activity.clients, Unseen) or activity.listened_to or activity.nameless_workers
+    may_be_connected = (
+        isinstance(activity.clients, Unseen)
+        or activity.queues_with_workers
+        or activity.nameless_workers
     )
     causes = [
-        "the workers have stopped" + ("" if was_served else ", or were never started"),
-        "the workers cannot connect" if was_served else "the workers crash or cannot connect",
-        "the workers use another server" + (", database, prefix or queue name" * bool(may_be_here)),
-        *([CRASH_LOOP, *_defect_causes(queue, activity)] if was_served else ()),
+        "the workers have stopped" + ("" if had_workers else ", or were never started"),
+        "the workers cannot connect" if had_workers else "the workers crash or cannot connect",
+        "the workers use another server"
+        + (", database, prefix or queue name" * bool(may_be_connected)),
+        *([CRASH_LOOP, *_defect_causes(queue, activity)] if had_workers else ()),
     ]
     fix = [
         "check whether the worker process is running, stopped, or in a crash loop",
@@ -450,18 +478,22 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
             "connection errors"
         ),
     ]
-    if was_served or queue.after.is_of_bull:  # Bull leaves no trace of a removed job
+    if had_workers or queue.after.is_bull:  # Bull leaves no trace of a removed job
         causes.append("the network dropped the workers' connections, and they have not noticed")
         fix.append("if the workers are running and log nothing, restart them")
-        fix += (_upgrade(queue, activity), library.change("dead_connections"), KEEP_ALIVE)
+        fix += (
+            _upgrade(queue, activity),
+            library.format_option_advice("dead_connections"),
+            KEEP_ALIVE,
+        )
     if replicas := ", ".join(connections.replica_addresses(activity)):
         causes.append(f"the workers are connected to a replica ({replicas}), which gives no jobs")
         fix.append("make sure that the workers' address leads only to the master")
     fix.append(f"list the connected clients:\n  {commands.redis('client', 'list')}")
     why = possible(causes)
-    if favored := _favored_cause(queue, activity):
-        why = likely(favored[0], (cause for cause in causes if cause != favored[0]))
-        fix = [favored[1], OTHERWISE, *fix]
+    if best_guess := _favored_cause(queue, activity):
+        why = likely(best_guess[0], (cause for cause in causes if cause != best_guess[0]))
+        fix = [best_guess[1], OTHERWISE, *fix]
     return Diagnosis(
         "workers.none",
         Severity.CRITICAL,
@@ -474,7 +506,7 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
 
 def _favored_cause(queue: QueueSamples, activity: ServerActivity) -> tuple[str, str] | None:
     """Return why no worker is connected, and the fix, if some evidence points to one cause."""
-    if queue.queue in activity.only_named:
+    if queue.queue in activity.producer_only_queues:
         return (
             "queue.process() was not called, or its connection has the lazyConnect option",
             "start the workers. They must call queue.process(), without lazyConnect",
@@ -496,21 +528,21 @@ def _absence(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     """Yield the evidence that no worker runs, including any reasons for doubt."""
     if isinstance(activity.clients, Unseen):
         yield "the server's connections could not be listed"
-    elif queue.queue in activity.only_named:
+    elif queue.queue in activity.producer_only_queues:
         yield "connections have the queue's name, like Bull 3 producers, but none asked for a job"
     elif activity.clients:
         yield f"0 workers are connected ({counted(len(activity.clients), 'other client')})"
     else:
         yield "no client is connected"
-    if others := activity.listened_to:
-        more = f" and {len(others) - SHOWN} more" if len(others) > SHOWN else ""
-        yield f"workers are connected to {some(map(str, others[:SHOWN]))}{more}"
+    if others := activity.queues_with_workers:
+        suffix = f" and {len(others) - SHOWN} more" if len(others) > SHOWN else ""
+        yield f"workers are connected to {some(map(str, others[:SHOWN]))}{suffix}"
     elif connections.was_never_asked(activity):
         yield "no worker of any queue has waited for a job since the server started"
     if unnamed := activity.nameless_workers:
         yield f"{counted(unnamed, 'unnamed worker is', 'unnamed workers are')} waiting for jobs"
-    if (rounds := crashes.stall_rounds(queue.history or History())) > 1:
-        yield f"jobs stalled on {rounds} separate occasions recently"
+    if (episodes := crashes.stall_rounds(queue.history or History())) > 1:
+        yield f"jobs stalled on {episodes} separate occasions recently"
     if queue.standstill.checked is not None:
         yield "a worker was running a moment ago, or is running without picking up jobs"
     elif isinstance(activity.clients, Unseen):

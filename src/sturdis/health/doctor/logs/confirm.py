@@ -47,7 +47,7 @@ class ServerNow(Struct, frozen=True):
         seconds = self.info.get("uptime_in_seconds", "")
         return int(seconds) if seconds.isdecimal() else None
 
-    def started_during(self, tally: Tally) -> bool:
+    def was_started_during(self, tally: Tally) -> bool:
         """Return whether an error began before the server started and ended around that time."""
         first, last = tally.first.time, tally.last.time
         if self.uptime is None or not (first and first.epoch and last and last.epoch):
@@ -72,10 +72,12 @@ FULL = 0.9
 """Fraction of a limit at which it counts as reached, since usage fluctuates."""
 
 
-def _limit(used: int, limit: int, shown: Callable[[int], str], name: str) -> Comparison | None:
+def _limit(
+    used: int, limit: int, format_value: Callable[[int], str], name: str
+) -> Comparison | None:
     if not limit:
         return None
-    evidence = f"the server uses {shown(used)} of its {name} of {shown(limit)}"
+    evidence = f"the server uses {format_value(used)} of its {name} of {format_value(limit)}"
     if used >= FULL * limit:
         return Comparison(evidence)
     return Comparison(f"{evidence}, {NOT_NOW}", is_over=True)

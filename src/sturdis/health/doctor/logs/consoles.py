@@ -68,13 +68,15 @@ def normalize(name: str, content: Iterable[bytes]) -> tuple[Log, Iterable[bytes]
         size += len(chunk)
         if size > MAX_BYTES:
             return Log(name, is_unconverted=True), chain(parts, chunks)
-    whole = (_PASTED.sub(b"", b"".join(parts)) if is_json else b"".join(parts)).decode(
+    log_text = (_PASTED.sub(b"", b"".join(parts)) if is_json else b"".join(parts)).decode(
         errors="replace"
     )
     try:
-        if is_json and (entries := _json_entries(whole)) is not None:
+        if is_json and (entries := _json_entries(log_text)) is not None:
             return _in_order(Log(name, unit="entry"), entries)
-        return _in_order(Log(name), _csv_entries(whole, *header) if header else _entries(whole))
+        return _in_order(
+            Log(name), _csv_entries(log_text, *header) if header else _entries(log_text)
+        )
     except (ValueError, RecursionError, csv.Error):
         return Log(name, is_unconverted=True), parts
 
@@ -91,15 +93,15 @@ def _in_order(log: Log, entries: Entries) -> tuple[Log, list[bytes]]:
 
 def _is_newest_first(lines: Sequence[str]) -> bool:
     times = filter(None, (time_of(text.plain(line.encode(errors="replace"))) for line in lines))
-    steps = [later.since(earlier) or 0 for earlier, later in pairwise(times)]
+    steps = [later.seconds_since(earlier) or 0 for earlier, later in pairwise(times)]
     # Lines of several processes are slightly out of order, so a clear majority is required.
     return sum(step < 0 for step in steps) > 4 * sum(step > 0 for step in steps)
 
 
-def _entries(whole: str) -> Entries:
+def _entries(log_text: str) -> Entries:
     """Split plain text into entries. A line without a time stays with the line before it."""
     groups: list[tuple[int, list[str]]] = []
-    for number, line in enumerate(whole.removesuffix("\n").split("\n"), 1):
+    for number, line in enumerate(log_text.removesuffix("\n").split("\n"), 1):
         if not groups or time_of(text.plain(line.encode())):
             groups.append((number, []))
         groups[-1][1].append(line)
@@ -116,8 +118,8 @@ def _csv_header(lines: Sequence[str]) -> tuple[int, str] | None:
     return None
 
 
-def _csv_entries(whole: str, header_index: int, delimiter: str) -> Entries:
-    file = io.StringIO(whole, newline=None)
+def _csv_entries(log_text: str, header_index: int, delimiter: str) -> Entries:
+    file = io.StringIO(log_text, newline=None)
     entries = [(index + 1, file.readline().rstrip("\n")) for index in range(header_index)]
     reader = csv.reader(file, delimiter=delimiter, skipinitialspace=True)
     names = next(reader)
@@ -129,16 +131,16 @@ def _csv_entries(whole: str, header_index: int, delimiter: str) -> Entries:
     return entries
 
 
-def _json_entries(whole: str) -> Entries | None:
+def _json_entries(log_text: str) -> Entries | None:
     """Parse JSON documents into log entries, or return None if the text is not JSON."""
     decoder, space = json.JSONDecoder(strict=False), re.compile(r"\S")
     entries: list[str] = []
     position = 0
-    while start := space.search(whole, position):
+    while start := space.search(log_text, position):
         try:
-            document, position = decoder.raw_decode(whole, start.start())
+            document, position = decoder.raw_decode(log_text, start.start())
         except ValueError:
-            if not position and re.match(r'[\s\[{]+"', whole):  # a truncated export
+            if not position and re.match(r'[\s\[{]+"', log_text):  # a truncated export
                 raise
             return None
         entries += _walk(document)
@@ -196,12 +198,12 @@ def _as_text(record: Mapping[str, object]) -> str | None:
 def _best_time(candidates: Iterable[str]) -> str:
     """Return the first valid timestamp, preferring those with a time zone, or "" if none."""
     local = ""
-    for written in candidates:
-        time = time_of(written.lower().encode(errors="replace"))
+    for candidate in candidates:
+        time = time_of(candidate.lower().encode(errors="replace"))
         if time and time.epoch:
-            return written
+            return candidate
         if time:
-            local = local or written
+            local = local or candidate
     return local
 
 

@@ -78,18 +78,20 @@ def likely_causes(kind: Kind, known: Collection[str]) -> tuple[Sequence[Cause], 
 
     If no known fact supports a cause, the causes that are not ruled out are returned.
     """
-    remaining, pointed_to, against, supporting = [], [], [], []
+    remaining, supported_causes, opposing_facts, supporting_facts = [], [], [], []
     for cause in kind.causes:
         if objections := [name for name in cause.ruled_out_by if name in known]:
-            against += [] if cause.only_if_shown else objections
+            opposing_facts += [] if cause.only_if_shown else objections
         elif support := [name for name in cause.shown_by if name in known]:
-            pointed_to.append(cause)
-            supporting += support
+            supported_causes.append(cause)
+            supporting_facts += support
         elif not cause.only_if_shown:
             remaining.append(cause)
-    deciding = dict.fromkeys(name for name in supporting or against if name != f"logs.{kind.id}")
-    return pointed_to or remaining, [
-        FACTS.get(name, f"the log also has {name}") for name in deciding
+    deciding_facts = dict.fromkeys(
+        name for name in supporting_facts or opposing_facts if name != f"logs.{kind.id}"
+    )
+    return supported_causes or remaining, [
+        FACTS.get(name, f"the log also has {name}") for name in deciding_facts
     ]
 
 
@@ -107,11 +109,11 @@ def _history(tally: Tally, server: ServerNow) -> Iterator[str]:
     if server.uptime is None:
         return
     time = tally.first.time
-    age = time.age(server.now) if time else None
+    age = time.get_age_range(server.now) if time else None
     was_up = age is not None and age[1] + UPTIME_PRECISION < server.uptime
     if was_up:
         yield "was_up"
-    elif server.started_during(tally):
+    elif server.was_started_during(tally):
         yield "restarted"
     # A restart resets the counters, so a zero only counts for errors after it.
     evicted = replies.number(server.info, "evicted_keys")
@@ -136,12 +138,17 @@ def _network(tally: Tally, server: ServerNow) -> Iterator[str]:
         addresses = {address.lstrip("-") for address in server.settings["bind"].split()}
         if not addresses or addresses & {"*", "0.0.0.0"}:  # noqa: S104  only compared
             yield "binds_all"
-    logged = {place.rpartition(":")[2] for _message, place in tally.examples if ":" in place}
-    if logged and "tcp_port" in server.info:
-        own = {str(server.port), server.info["tcp_port"]}  # they differ behind a published port
-        if logged.isdisjoint(own):
+    logged_ports = {
+        address.rpartition(":")[2] for _message, address in tally.examples if ":" in address
+    }
+    if logged_ports and "tcp_port" in server.info:
+        server_ports = {
+            str(server.port),
+            server.info["tcp_port"],
+        }  # they differ behind a published port
+        if logged_ports.isdisjoint(server_ports):
             yield "other_port"
-        elif len(logged | own) == 1:
+        elif len(logged_ports | server_ports) == 1:
             yield "same_port"
 
 
@@ -150,9 +157,9 @@ def _topology(server: ServerNow) -> Iterator[str]:
         yield "master" if role == "master" else "replica"
     if mode := server.info.get("cluster_enabled"):
         yield "cluster" if mode == "1" else "standalone"
-    release = server.info.get("redis_version", "").split(".")[:2]
-    if all(map(str.isdecimal, release)):
-        yield "new_release" if tuple(map(int, release)) >= (6, 2) else "old_release"
+    version = server.info.get("redis_version", "").split(".")[:2]
+    if all(map(str.isdecimal, version)):
+        yield "new_release" if tuple(map(int, version)) >= (6, 2) else "old_release"
 
 
 def _logins(tally: Tally, server: ServerNow) -> Iterator[str]:

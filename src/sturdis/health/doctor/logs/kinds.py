@@ -147,7 +147,7 @@ class Message:
         return frozenset(stems(b" ".join(self.words)).split())
 
     @cached_property
-    def has_place(self) -> bool:
+    def has_address(self) -> bool:
         """Whether the message has a placeholder for an address or a host."""
         return not _PLACES.isdisjoint(self.tokens)
 
@@ -166,7 +166,7 @@ class Message:
             parts[-1] = f"(?:{parts[-1]})?"
         return re.compile("".join(parts).encode())
 
-    def shown(self, value: str) -> str:
+    def render(self, value: str) -> str:
         """Return the message with `value` in its placeholder, or an ellipsis if that is empty."""
         if not value:
             return re.sub(r"\{[a-z]*\}", "…", re.sub(r" \{[a-z]+\}$", "", self.text))

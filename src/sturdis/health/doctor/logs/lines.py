@@ -21,7 +21,7 @@ MAX_PROCESSES = 50
 _ROTATION = re.compile(r"(?<![a-z])(?:std)?(?:error|err|out)(?![a-z])|\.log.*|\W\d{4}-?\d\d-?\d\d")
 
 Process = tuple[str, bytes]
-"""Identifies the writer of a line: `Log.family`, and the prefix that Compose or kubectl adds."""
+"""Identifies the writer of a line: `Log.base_name`, and the prefix that Compose or kubectl adds."""
 
 
 @dataclass(eq=False)
@@ -40,7 +40,7 @@ class Log:
     lines: int = 0
 
     @cached_property
-    def family(self) -> str:
+    def base_name(self) -> str:
         """The part of the name that `api-error.log`, `api-out.log` and their rotations share."""
         return _ROTATION.sub("", self.name)
 
@@ -64,7 +64,7 @@ class Line:
     @property
     def process(self) -> Process:
         """The process that wrote this line."""
-        return self.log.family, owners.prefix_of(self.before)
+        return self.log.base_name, owners.prefix_of(self.before)
 
     @property
     def latest_time(self) -> Time | None:
@@ -90,7 +90,7 @@ class Line:
     def seconds_since(self, other: "Line") -> float | None:
         """Return the time from `other` to this line; None if their times cannot be compared."""
         time = self.time
-        return time.since(other.time) if time else None
+        return time.seconds_since(other.time) if time else None
 
     def position(self, *, with_name: bool) -> str:
         """Return the line's position in the original file, such as `line 7 of worker.log`."""
@@ -99,7 +99,7 @@ class Line:
 
 
 class Tally:
-    """The occurrences of one error. Call `settle` at the end of each log."""
+    """The occurrences of one error. Call `update_bounds` at the end of each log."""
 
     def __init__(self, line: Line) -> None:
         self.count = 1
@@ -109,25 +109,25 @@ class Tally:
         """Longest gap in seconds between consecutive occurrences in a process, or 0 if unknown."""
         self.examples: dict[tuple[Message, str], None] = {}
         """The matched messages, each with its address or number redacted for display."""
-        self._added = line
-        self._beginnings: set[bytes] = set()
+        self._latest_line = line
+        self._seen_prefixes: set[bytes] = set()
 
     def add(self, line: Line) -> None:
         """Count a line, unless it was just counted."""
-        if line.number == self._added.number and line.log is self._added.log:
+        if line.number == self._latest_line.number and line.log is self._latest_line.log:
             return
         self.count += 1
-        self._added = line
-        beginning = line.before[:12]
-        if beginning not in self._beginnings and len(self._beginnings) < FULLY_TIMED:
-            self._beginnings.add(beginning)
-            self.settle()
+        self._latest_line = line
+        prefix = line.before[:12]
+        if prefix not in self._seen_prefixes and len(self._seen_prefixes) < FULLY_TIMED:
+            self._seen_prefixes.add(prefix)
+            self.update_bounds()
         elif self.count <= FULLY_TIMED or self.count % TIMED_EVERY == 0:
-            self.settle()
+            self.update_bounds()
 
-    def settle(self) -> None:
+    def update_bounds(self) -> None:
         """Update the first and last occurrence with the line that was added last."""
-        line = self._added
+        line = self._latest_line
         if self.first.is_after(line):
             self.first = line
         if not self.last.is_after(line):
@@ -138,7 +138,7 @@ class Tally:
         if pause >= 0 and len(self.last_by_process) < MAX_PROCESSES:
             self.last_by_process[line.process] = line
 
-    def occurrences(self, *, with_names: bool) -> str:
+    def format_summary(self, *, with_names: bool) -> str:
         """Return the count, and the time and position of the first and last occurrence."""
 
         def describe(line: Line) -> str:

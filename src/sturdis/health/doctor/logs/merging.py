@@ -62,51 +62,67 @@ _STOPS_WORKERS = {f"logs.{kind}" for kind in (*timeline.BLOCKING, restarts.OF_PR
 
 def merged(of_log: Sequence[Diagnosis], of_server: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
     """Merge both lists. Duplicates keep the server finding's ID and combine their evidence."""
-    combined, only_logged, renamed = [*of_server], [], {}
+    combined, log_only_findings, id_map = [*of_server], [], {}
     server_ids = {finding.id for finding in of_server}
-    for logged in of_log:
-        kind = logged.id.removeprefix("logs.")
+    for log_finding in of_log:
+        kind = log_finding.id.removeprefix("logs.")
         is_refuted = _REFUTED_BY.get(kind) in server_ids
-        same = next((other for other in combined if _is_same(kind, logged, other)), None)
-        if is_refuted and same is None:
-            same = next(other for other in combined if other.id == _REFUTED_BY[kind])
-        if same is None:
-            only_logged.append(logged)
+        duplicate = next((other for other in combined if _is_same(kind, log_finding, other)), None)
+        if is_refuted and duplicate is None:
+            duplicate = next(other for other in combined if other.id == _REFUTED_BY[kind])
+        if duplicate is None:
+            log_only_findings.append(log_finding)
             continue
-        renamed[logged.id] = same.id
-        combined[combined.index(same)] = _with_log(same, logged, "" if is_refuted else kind)
-    only_logged = [
-        replace(logged, caused_by=renamed.get(logged.caused_by, logged.caused_by))
-        for logged in only_logged
+        id_map[log_finding.id] = duplicate.id
+        combined[combined.index(duplicate)] = _with_log(
+            duplicate, log_finding, "" if is_refuted else kind
+        )
+    log_only_findings = [
+        replace(log_finding, caused_by=id_map.get(log_finding.caused_by, log_finding.caused_by))
+        for log_finding in log_only_findings
     ]
-    return ranked((*(_with_cause(finding, only_logged) for finding in combined), *only_logged))
-
-
-def _is_same(kind: str, of_log: Diagnosis, of_server: Diagnosis) -> bool:
-    names = {of_server.id, f"{of_server.id} {of_server.seen.partition(' ')[0]}"}
-    same = {*ON_SERVER.get(kind, ()), *(IN_QUEUES.get(kind, ()) if of_server.is_wrong_now else ())}
-    return of_log.what == of_server.what or (not of_log.is_over and bool(names & same))
-
-
-def _with_log(finding: Diagnosis, logged: Diagnosis, kind: str) -> Diagnosis:
-    why, do = finding.why, finding.do
-    if kind == "wrong_password":  # only the log shows which client is refused
-        why, do = f"{why}\n{logged.why}", steps(logged.do, do)
-    elif kind in _ADDS_STEPS:
-        why, do = f"{why}\nThe log also shows that {logged.what}.", steps(do, logged.do)
-    return replace(
-        finding,
-        severity=min(finding.severity, logged.severity, key=RANKS.index),
-        seen=f"{finding.seen}\nin the log: {logged.seen.splitlines()[0]}",
-        why=why,
-        do=do,
-        since=finding.since or logged.since,
+    return ranked(
+        (*(_with_cause(finding, log_only_findings) for finding in combined), *log_only_findings)
     )
 
 
-def _with_cause(finding: Diagnosis, of_log: Sequence[Diagnosis]) -> Diagnosis:
+def _is_same(kind: str, log_finding: Diagnosis, server_finding: Diagnosis) -> bool:
+    names = {server_finding.id, f"{server_finding.id} {server_finding.seen.partition(' ')[0]}"}
+    matching_ids = {
+        *ON_SERVER.get(kind, ()),
+        *(IN_QUEUES.get(kind, ()) if server_finding.is_active_problem else ()),
+    }
+    return log_finding.what == server_finding.what or (
+        not log_finding.is_over and bool(names & matching_ids)
+    )
+
+
+def _with_log(finding: Diagnosis, log_finding: Diagnosis, kind: str) -> Diagnosis:
+    why, advice = finding.why, finding.do
+    if kind == "wrong_password":  # only the log shows which client is refused
+        why, advice = f"{why}\n{log_finding.why}", steps(log_finding.do, advice)
+    elif kind in _ADDS_STEPS:
+        why, advice = (
+            f"{why}\nThe log also shows that {log_finding.what}.",
+            steps(advice, log_finding.do),
+        )
+    return replace(
+        finding,
+        severity=min(finding.severity, log_finding.severity, key=RANKS.index),
+        seen=f"{finding.seen}\nin the log: {log_finding.seen.splitlines()[0]}",
+        why=why,
+        do=advice,
+        since=finding.since or log_finding.since,
+    )
+
+
+def _with_cause(finding: Diagnosis, log_findings: Sequence[Diagnosis]) -> Diagnosis:
     """Link missing workers to the logged error that keeps a client from running."""
     if finding.id not in ("workers.none", "workers.crashing") or finding.caused_by:
         return finding
-    causes = (logged for logged in of_log if logged.is_wrong_now and logged.id in _STOPS_WORKERS)
+    causes = (
+        log_finding
+        for log_finding in log_findings
+        if log_finding.is_active_problem and log_finding.id in _STOPS_WORKERS
+    )
     return replace(finding, caused_by=next((cause.id for cause in causes), ""))

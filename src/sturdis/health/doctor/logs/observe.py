@@ -35,14 +35,14 @@ def server_now(
     with (
         suppress(TargetError, AccessError, ClusterError),
         reach(target, spec, reads_only=True) as server,
-        Link(server.address, life_seconds=LINK_SECONDS) as link,
+        Link(server.address, life_seconds=LINK_SECONDS) as conn,
     ):
-        info = {} if isinstance(read := counters(link), Unseen) else read
-        now, workers = time.time(), _workers(link, diagnoses)
+        info = {} if isinstance(stats := counters(conn), Unseen) else stats
+        now, workers = time.time(), _workers(conn, diagnoses)
         if server.kind == "cluster":  # one node says nothing about the others
             info, workers = {"cluster_enabled": "1"}, None
         settings: dict[str, str] = {}
-        for reply in link.call_all([("CONFIG", "GET", name) for name in SETTINGS]):
+        for reply in conn.call_all([("CONFIG", "GET", name) for name in SETTINGS]):
             settings.update((name, replies.text(value)) for name, value in _pairs(reply).items())
         libraries = "".join(f"{worker.library}/" for worker in workers or ())
         ages = tuple(worker.age or 0 for worker in workers or ())
@@ -57,19 +57,19 @@ def server_now(
             provider=providers.of(server.address, info),
             worker_ages=None if workers is None else ages,
             clients=frozenset(clients.named_in(libraries.lower().encode())),
-            failed_logins=_failed_logins(link) if replies.errors(info, "WRONGPASS") else {},
+            failed_logins=_failed_logins(conn) if replies.errors(info, "WRONGPASS") else {},
             last_completion=diagnoses.last_completion,
             has_stopped_workers=any(
-                finding.id in _STOPPED_WORKERS and finding.is_wrong_now
+                finding.id in _STOPPED_WORKERS and finding.is_active_problem
                 for finding in diagnoses.found
             ),
         )
     return None
 
 
-def _workers(link: Link, diagnoses: Diagnoses) -> list[Client] | None:
+def _workers(conn: Link, diagnoses: Diagnoses) -> list[Client] | None:
     """Return the connections of workers; None if they cannot be listed."""
-    if isinstance(connections := list_clients(link), Unseen):
+    if isinstance(connections := list_clients(conn), Unseen):
         return None
     names = {name for queue in diagnoses.queues for name in queue.worker_names}
     return [
@@ -79,12 +79,12 @@ def _workers(link: Link, diagnoses: Diagnoses) -> list[Client] | None:
     ]
 
 
-def _failed_logins(link: Link) -> dict[str, float]:
+def _failed_logins(conn: Link) -> dict[str, float]:
     """Return the seconds since the last failed login, by reason.
 
     User names are not kept: an unknown one may be a password in the wrong place.
     """
-    entries, users = link.call_all([("ACL", "LOG", ACL_ENTRIES), ("ACL", "USERS")])
+    entries, users = conn.call_all([("ACL", "LOG", ACL_ENTRIES), ("ACL", "USERS")])
     ages: dict[str, float] = {}
     if not isinstance(entries, tuple) or not isinstance(users, tuple):
         return ages
@@ -92,18 +92,18 @@ def _failed_logins(link: Link) -> dict[str, float]:
         fields = {name: replies.text(value) for name, value in _pairs(entry).items()}
         if fields.get("reason") != "auth":
             continue
-        if reason := _login_failure(link, fields.get("username", ""), replies.texts(users)):
+        if reason := _login_failure(conn, fields.get("username", ""), replies.texts(users)):
             with suppress(ValueError):
                 ages.setdefault(reason, float(fields.get("age-seconds", "")))
     return ages
 
 
-def _login_failure(link: Link, user: str, users: Sequence[str]) -> str | None:
+def _login_failure(conn: Link, user: str, users: Sequence[str]) -> str | None:
     if user not in users:
         return "unknown_user"
     if user == "default" and len(users) > 1:
         return "default_user"
-    flags = _pairs(link.call("ACL", "GETUSER", user)).get("flags")
+    flags = _pairs(conn.call("ACL", "GETUSER", user)).get("flags")
     if flags is None:
         return None
     return "disabled_user" if "off" in replies.texts(flags) else "known_user"

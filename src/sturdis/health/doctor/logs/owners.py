@@ -82,13 +82,15 @@ def is_continuation(line: bytes) -> bool:
 def record(line: bytes, following: bytes) -> bytes:
     """Return a line with the stack trace and the properties that follow it."""
     lines, prefix = [line], prefix_of(line)
-    for later in following.split(b"\n", RECORD_LINES)[:RECORD_LINES]:
-        if prefix and prefix_of(later) not in (prefix, b""):
+    for next_line in following.split(b"\n", RECORD_LINES)[:RECORD_LINES]:
+        if prefix and prefix_of(next_line) not in (prefix, b""):
             continue
-        is_json_entry = b'{"' in later and b'"    at ' not in later and b'"  ' not in later
-        if is_json_entry or not _CONTINUES.search(later):
+        is_json_entry = (
+            b'{"' in next_line and b'"    at ' not in next_line and b'"  ' not in next_line
+        )
+        if is_json_entry or not _CONTINUES.search(next_line):
             break
-        lines.append(later)
+        lines.append(next_line)
     return b"\n".join(lines)
 
 
@@ -126,10 +128,10 @@ def place_in(error: bytes) -> str:
     return (host[1] + (b":" + port[1] if port and is_address else b"")).decode(errors="replace")
 
 
-def _split(place: str) -> tuple[str, int | None]:
-    host, colon, port = place.rpartition(":")
+def _split(address: str) -> tuple[str, int | None]:
+    host, colon, port = address.rpartition(":")
     is_port = colon and port.isdecimal() and len(port) <= len("65535")
-    return (host, int(port)) if is_port else (place, None)
+    return (host, int(port)) if is_port else (address, None)
 
 
 def _is_redis_host(host: str) -> bool:

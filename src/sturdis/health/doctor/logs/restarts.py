@@ -42,7 +42,7 @@ class RestartCounter:
     def __init__(self) -> None:
         self._running: set[Process] = set()
         """The servers that have started, and have not been shut down since."""
-        self._series: dict[tuple[str, Process], tuple[Tally, Line]] = {}
+        self._crash_series: dict[tuple[str, Process], tuple[Tally, Line]] = {}
         """The latest run of crashes and its last line, keyed by event type and process."""
 
     def add(self, mark: str, line: Line) -> None:
@@ -56,21 +56,21 @@ class RestartCounter:
 
     def _count_crash(self, mark: str, line: Line) -> None:
         key = mark, line.process
-        if key not in self._series and len(self._series) >= MAX_PROCESSES:
+        if key not in self._crash_series and len(self._crash_series) >= MAX_PROCESSES:
             return
-        tally, last = self._series.get(key, (None, line))
-        if tally is None or (line.seconds_since(last) or 0) > LONGEST_GAP:
-            tally = Tally(line)
-        tally.add(line)
-        self._series[key] = tally, line
+        crashes, last = self._crash_series.get(key, (None, line))
+        if crashes is None or (line.seconds_since(last) or 0) > LONGEST_GAP:
+            crashes = Tally(line)
+        crashes.add(line)
+        self._crash_series[key] = crashes, line
 
-    def loops(self) -> dict[str, Tally]:
+    def find_crash_loops(self) -> dict[str, Tally]:
         """Return the longest server and application crash loops, keyed by error kind."""
         loops = {}
-        for (mark, _process), (tally, _last) in sorted(
-            self._series.items(), key=lambda series: series[1][0].count
+        for (mark, _process), (crashes, _last) in sorted(
+            self._crash_series.items(), key=lambda series: series[1][0].count
         ):
-            if tally.count >= FEWEST:
-                tally.settle()
-                loops[OF_SERVER if mark == "start" else OF_PROCESS] = tally
+            if crashes.count >= FEWEST:
+                crashes.update_bounds()
+                loops[OF_SERVER if mark == "start" else OF_PROCESS] = crashes
         return loops

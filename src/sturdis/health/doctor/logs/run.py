@@ -45,51 +45,57 @@ def examine(
     Raises:
         UsageError: `usage`: the log cannot be read; or an address or a rule is invalid.
     """
-    rules = ignoring.parse(ignore).plus(spec.ignore if spec else ())
-    place, has_target = None, True
+    rules = ignoring.parse(ignore).with_rules(spec.ignore if spec else ())
+    address, has_target = None, True
     if not isinstance(target, ClusterRequest):
         try:
-            place = _named_place(locate(target, reads_only=True))
+            address = _named_place(locate(target, reads_only=True))
         except TargetError as error:
             if error.code not in NO_TARGET or store is not None:
                 raise
             has_target = False
-    scan = scan_all((log for name, file in logs for log in files.unpack(file, name)), place)
+    scan = scan_all((log for name, file in logs for log in files.unpack(file, name)), address)
     if not has_target:
         return accept(_without_server(findings.judge(title, scan, now=time.time())), rules)
     from sturdis.health.doctor.run import doctor
 
     try:
-        of_server = accept(doctor(target, spec, store=store, expect=expect), rules)
+        server_report = accept(doctor(target, spec, store=store, expect=expect), rules)
     except (TargetError, AccessError, ClusterError) as error:
-        alone = findings.judge(title, scan, now=time.time())
-        return accept(replace(alone, unseen=(*alone.unseen, _not_examined(error))), rules)
-    is_named = place is not None or isinstance(target, ClusterRequest)
-    server = observe.server_now(target, spec, of_server) if is_named else None
+        log_only_report = findings.judge(title, scan, now=time.time())
+        return accept(
+            replace(log_only_report, unseen=(*log_only_report.unseen, _not_examined(error))), rules
+        )
+    is_explicit = address is not None or isinstance(target, ClusterRequest)
+    server = observe.server_now(target, spec, server_report) if is_explicit else None
     # The rules apply before the merge, so accepting a server's finding does not hide the log's.
-    of_log = accept(findings.judge(title, scan, server, time.time()), rules)
-    return _combined(of_log, of_server, is_named=is_named)
+    log_report = accept(findings.judge(title, scan, server, time.time()), rules)
+    return _combined(log_report, server_report, is_explicit=is_explicit)
 
 
-def _named_place(located: ResolvedTarget) -> tuple[str, int] | None:
+def _named_place(resolved_target: ResolvedTarget) -> tuple[str, int] | None:
     """Return the host and port, or None if the user did not specify the server.
 
     An auto-detected server may be unrelated to the log.
     """
-    is_named = located.origin in (TYPED, TARGET_VARIABLE)
-    return (located.address.host.lower(), located.address.port) if is_named else None
+    is_explicit = resolved_target.origin in (TYPED, TARGET_VARIABLE)
+    return (
+        (resolved_target.address.host.lower(), resolved_target.address.port)
+        if is_explicit
+        else None
+    )
 
 
-def _without_server(of_log: Diagnoses) -> Diagnoses:
-    again = f"also check the server and its queues:\n  {sturdis()} doctor ADDRESS --logs FILE"
-    return replace(of_log, next_steps=(again,))
+def _without_server(log_report: Diagnoses) -> Diagnoses:
+    next_step = f"also check the server and its queues:\n  {sturdis()} doctor ADDRESS --logs FILE"
+    return replace(log_report, next_steps=(next_step,))
 
 
-def _combined(of_log: Diagnoses, of_server: Diagnoses, *, is_named: bool) -> Diagnoses:
-    if is_named:
-        found, notes = merging.merged(of_log.found, of_server.found), []
+def _combined(log_report: Diagnoses, server_report: Diagnoses, *, is_explicit: bool) -> Diagnoses:
+    if is_explicit:
+        all_findings, notes = merging.merged(log_report.found, server_report.found), []
     else:
-        found = ranked((*of_server.found, *of_log.found))
+        all_findings = ranked((*server_report.found, *log_report.found))
         notes = [
             (
                 "the log's errors were not compared with this server. If your application uses "
@@ -97,15 +103,15 @@ def _combined(of_log: Diagnoses, of_server: Diagnoses, *, is_named: bool) -> Dia
             )
         ]
     return replace(
-        of_server,
-        target=f"{of_server.target}, and {of_log.target}",
-        found=found,
-        accepted=(*of_log.accepted, *of_server.accepted),
-        accepted_unseen=(*of_log.accepted_unseen, *of_server.accepted_unseen),
-        unseen=(*of_log.unseen, *of_server.unseen),
-        notes=(*of_log.notes, *notes, *of_server.notes),
-        other_errors=of_log.other_errors,
-        timeline=(*of_server.timeline, *of_log.timeline),
+        server_report,
+        target=f"{server_report.target}, and {log_report.target}",
+        found=all_findings,
+        accepted=(*log_report.accepted, *server_report.accepted),
+        accepted_unseen=(*log_report.accepted_unseen, *server_report.accepted_unseen),
+        unseen=(*log_report.unseen, *server_report.unseen),
+        notes=(*log_report.notes, *notes, *server_report.notes),
+        other_errors=log_report.other_errors,
+        timeline=(*server_report.timeline, *log_report.timeline),
         has_logs=True,
     )
 

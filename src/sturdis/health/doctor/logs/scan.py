@@ -67,7 +67,7 @@ class Ending:
     """The latest line that reports a completed job."""
     completions: list[Line] = field(default_factory=list)
 
-    def completed_between(self, first: Line, last: Line) -> bool:
+    def has_completion_between(self, first: Line, last: Line) -> bool:
         """Return whether a job completed between two lines."""
         return any(last.is_after(line) and line.is_after(first) for line in self.completions)
 
@@ -127,7 +127,7 @@ def scan_all(
     scanner = _Scanner(target)
     for name, content in logs:
         scanner.read(*consoles.normalize(name, content))
-    return scanner.result()
+    return scanner.finalize()
 
 
 @lru_cache(maxsize=256)
@@ -151,63 +151,71 @@ class _Scanner:
         self._target = target
         self._result = Scan()
         self._codes = Scan()
-        self._counted: dict[str, int] = {}
+        self._last_line_by_kind: dict[str, int] = {}
         """The last line counted for each kind, so that a line with several matches counts once."""
-        self._certain: set[str] = set()
+        self._confirmed_kinds: set[str] = set()
         """Error kinds with at least one message that is known to come from Redis."""
-        self._repeats: dict[tuple[Message, bytes], Tally] = {}
+        self._match_cache: dict[tuple[Message, bytes], Tally] = {}
         """Caches context-independent matches, since an outage repeats the same few messages."""
-        self._foreign_until = 0
+        self._non_redis_end_line = 0
         """The line on which the most recent non-Redis error ends, including its properties."""
-        self._grouped = 0
+        self._grouped_count = 0
         self._restarts = restarts.RestartCounter()
         self._by_stem, self._vocabulary = _index()
 
     def read(self, log: Log, chunks: Iterable[bytes]) -> None:
         result = self._result
         result.logs.append(log)
-        self._counted.clear()
-        self._grouped = self._foreign_until = 0
+        self._last_line_by_kind.clear()
+        self._grouped_count = self._non_redis_end_line = 0
         tail: deque[tuple[int, bytes]] = deque(maxlen=TAIL_BLOCKS)
         for block in text.blocks(chunks):
             self._read_block(log, block)
             if not tail:
-                self._note_clients(log, block.text)
+                self._record_clients(log, block.text)
             tail.append((block.line, block.text[: block.end]))
         for first_number, content in tail:
-            self._note_clients(log, content)
-            self._note_endings(log, first_number, content)
-        for tallies in (
+            self._record_clients(log, content)
+            self._record_tail_activity(log, first_number, content)
+        for errors_by_key in (
             result.certain, result.unowned, result.unknown, result.of_bullmq,
             result.of_application, result.of_server, self._codes.certain, self._codes.unowned,
         ):  # fmt: skip
-            for tally in tallies.values():
-                tally.settle()
+            for occurrences in errors_by_key.values():
+                occurrences.update_bounds()
 
     def _read_block(self, log: Log, block: Block) -> None:
         stems = text.stems(block.text)
         words = self._vocabulary.intersection(stems.split())
-        explained: set[int] = set()  # end offsets of the lines already matched
-        for line, match, message in _in_lines(log, block, self._matches(block, words)):
-            if message and self._count(block, line, match, message) and not message.kind.only_with:
-                explained.add(block.text.find(b"\n", match.start()))
+        matched_line_ends: set[int] = set()  # end offsets of the lines already matched
+        for line, match, message in _in_lines(log, block, self._find_matches(block, words)):
+            if (
+                message
+                and self._count_message(block, line, match, message)
+                and not message.kind.only_with
+            ):
+                matched_line_ends.add(block.text.find(b"\n", match.start()))
         marks = ((match, None) for match in restarts.marks(block.text))
         for line, match, _none in _in_lines(log, block, marks):
             self._restarts.add(match.lastgroup or "", line)
         labels = [label for stem, label in _UNKNOWN_BY_STEM.items() if stem in words]
-        for line, match, _none in _in_lines(log, block, _unexplained(block, labels, explained)):
-            explained.add(block.text.find(b"\n", match.start()))
+        for line, match, _none in _in_lines(
+            log, block, _unexplained(block, labels, matched_line_ends)
+        ):
+            matched_line_ends.add(block.text.find(b"\n", match.start()))
             self._count_unknown(line, line.after[len(match[0]) :])
         hints = [hint for stem, hint in unlisted.CLASS_HINTS.items() if stem in stems]
-        hints += [hint for needed, hint in _HINTS_BY_STEMS.items() if needed <= words]
+        hints += [
+            hint for required_stems, hint in _HINTS_BY_STEMS.items() if required_stems <= words
+        ]
         if block.is_binary:
             log.has_binary = True
-        elif candidates := _unexplained(block, hints, explained):
-            self._read_unlisted(log, block, candidates, explained)
+        elif candidates := _unexplained(block, hints, matched_line_ends):
+            self._scan_unrecognized(log, block, candidates, matched_line_ends)
         log.lines = block.line + block.breaks - block.text.endswith(b"\n", 0, block.end)
 
-    def _read_unlisted(
-        self, log: Log, block: Block, candidates: list["_Match"], explained: set[int]
+    def _scan_unrecognized(
+        self, log: Log, block: Block, candidates: list["_Match"], matched_line_ends: set[int]
     ) -> None:
         raw_lines = (block.behind + block.raw).split(b"\n")
         first_number = block.line - block.behind.count(b"\n")
@@ -215,156 +223,172 @@ class _Scanner:
             index = line.number - first_number
             error = unlisted.error_in(raw_lines[index])
             if error is None:
-                self._count_of_server(line, raw_lines[index])
+                self._count_server_warning(line, raw_lines[index])
                 continue
-            if unlisted.is_heading(error) and _introduces(block, line, match.start(), explained):
+            if unlisted.is_heading(error) and _introduces(
+                block, line, match.start(), matched_line_ends
+            ):
                 continue
-            if self._grouped >= MAX_GROUPED and b"bull" not in line.after + line.following:
+            if self._grouped_count >= MAX_GROUPED and b"bull" not in line.after + line.following:
                 count(self._result.of_application, "", line)
                 continue
             following = raw_lines[index + 1 : index + unlisted.MAX_TRACE_LINES]
             error = "\n".join((error, *unlisted.details(raw_lines[index], following)))
-            self._count_unlisted(line, error, raw_lines[max(0, index - 4) : index])
+            self._count_unrecognized(line, error, raw_lines[max(0, index - 4) : index])
 
-    def _count_of_server(self, line: Line, raw_line: bytes) -> None:
-        tallies = self._result.of_server
-        if self._grouped < MAX_GROUPED and (warning := unlisted.server_warning_in(raw_line)):
-            self._grouped += 1
+    def _count_server_warning(self, line: Line, raw_line: bytes) -> None:
+        errors_by_key = self._result.of_server
+        if self._grouped_count < MAX_GROUPED and (warning := unlisted.server_warning_in(raw_line)):
+            self._grouped_count += 1
             signature = unlisted.masked_signature(warning)
-            if signature in tallies or len(tallies) < MAX_SIGNATURES:
-                count(tallies, signature, line)
+            if signature in errors_by_key or len(errors_by_key) < MAX_SIGNATURES:
+                count(errors_by_key, signature, line)
 
-    def _count_unlisted(self, line: Line, error: str, preceding: list[bytes]) -> None:
+    def _count_unrecognized(self, line: Line, error: str, preceding: list[bytes]) -> None:
         thrower = unlisted.thrower(error, preceding)
         headline = error.partition("\n")[0].lower().encode(errors="replace")
         if thrower == "bullmq":
             count(self._result.certain, "thrown", line)
-            tallies, key = self._result.of_bullmq, unlisted.masked_signature(error)
+            errors_by_key, key = self._result.of_bullmq, unlisted.masked_signature(error)
         elif thrower == "client" or owners.of_error(headline, "") == "redis":
             self._count_unknown(line, re.sub(rb"^(?:\[[^]]*\] *|[\w.]*error: )*", b"", headline))
             return
         else:
-            self._grouped += 1
-            tallies = self._result.of_application
-            key = unlisted.masked_signature(error) if self._grouped <= MAX_GROUPED else ""
-        count(tallies, key if key in tallies or len(tallies) < MAX_SIGNATURES else "", line)
+            self._grouped_count += 1
+            errors_by_key = self._result.of_application
+            key = unlisted.masked_signature(error) if self._grouped_count <= MAX_GROUPED else ""
+        count(
+            errors_by_key,
+            key if key in errors_by_key or len(errors_by_key) < MAX_SIGNATURES else "",
+            line,
+        )
 
-    def _note_clients(self, log: Log, content: bytes) -> None:
+    def _record_clients(self, log: Log, content: bytes) -> None:
         for prefix, lines in _by_prefix(content).items():
             names = clients.named_in(b"\n".join(lines.values()))
-            self._result.clients.setdefault((log.family, prefix), set()).update(names)
+            self._result.clients.setdefault((log.base_name, prefix), set()).update(names)
 
-    def _note_endings(self, log: Log, first_number: int, content: bytes) -> None:
+    def _record_tail_activity(self, log: Log, first_number: int, content: bytes) -> None:
         for prefix, contents in _by_prefix(content).items():
-            ending = self._result.endings.setdefault((log.family, prefix), Ending())
+            activity = self._result.endings.setdefault((log.base_name, prefix), Ending())
             lines = [
                 Line(log, first_number + index, entry[:AHEAD], b"")
                 for index, entry in reversed(contents.items())
                 if not owners.is_continuation(entry)
             ]
             completions = _reporting(_COMPLETED, lines)
-            ending.completions += completions
-            ending.completed = _latest(ending.completed, completions)
-            ending.connected = _latest(ending.connected, _reporting(_CONNECTED, lines))
-            ending.timed = _latest(ending.timed, (line for line in lines if line.time))
+            activity.completions += completions
+            activity.completed = _latest(activity.completed, completions)
+            activity.connected = _latest(activity.connected, _reporting(_CONNECTED, lines))
+            activity.timed = _latest(activity.timed, (line for line in lines if line.time))
 
-    def _matches(self, block: Block, words: frozenset[bytes]) -> Iterator["_Match"]:
+    def _find_matches(self, block: Block, words: frozenset[bytes]) -> Iterator["_Match"]:
         for word in sorted(words):
             for message in self._by_stem.get(word, ()):
-                is_needless = message.origin == "codes" and message.kind.id in self._certain
-                if message.stems <= words and not is_needless:
+                is_redundant = (
+                    message.origin == "codes" and message.kind.id in self._confirmed_kinds
+                )
+                if message.stems <= words and not is_redundant:
                     yield from ((match, message) for match in message.pattern.finditer(block.text))
 
-    def _count(self, block: Block, line: Line, match: re.Match[bytes], message: Message) -> bool:
+    def _count_message(
+        self, block: Block, line: Line, match: re.Match[bytes], message: Message
+    ) -> bool:
         """Count a message if it is or may be about Redis, and return whether it was counted."""
         kind, is_code = message.kind, message.origin == "codes"
-        if self._counted.get(kind.id) == line.number:
+        if self._last_line_by_kind.get(kind.id) == line.number:
             return True
-        if tally := self._repeats.get((message, match[0])):
-            self._counted[kind.id] = line.number
-            tally.add(line)
+        if occurrences := self._match_cache.get((message, match[0])):
+            self._last_line_by_kind[kind.id] = line.number
+            occurrences.add(line)
             return True
         if kind.unless:
             nearby = line.before[-NEARBY:] + line.after[: len(match[0]) + NEARBY]
             if re.search(kind.unless.encode(), nearby):
                 return False
         value = (match[1] or b"").decode(errors="replace") if match.re.groups else ""
-        owner, value = self._owner(block, line, match, message, value)
+        owner, value = self._attribute_error(block, line, match, message, value)
         if owner in (None, "other"):
             self._result.has_others |= owner == "other"
             return False
         if not is_code:
-            self._counted[kind.id] = line.number
+            self._last_line_by_kind[kind.id] = line.number
             if owner == "redis":
-                self._certain.add(kind.id)
-        into = self._codes if is_code else self._result
-        tallies = into.certain if owner == "redis" else into.unowned
-        tally = count(tallies, _kind_id(kind.id, value), line)
-        if len(tally.examples) < MAX_EXAMPLES:
-            is_place = value and (message.has_place or is_code)
-            tally.examples[message, owners.shown_place(value) if is_place else value] = None
-        if len(self._repeats) < MAX_SIGNATURES and self._needs_no_context(message, match, value):
-            self._repeats[message, match[0]] = tally
+                self._confirmed_kinds.add(kind.id)
+        destination = self._codes if is_code else self._result
+        errors_by_key = destination.certain if owner == "redis" else destination.unowned
+        occurrences = count(errors_by_key, _kind_id(kind.id, value), line)
+        if len(occurrences.examples) < MAX_EXAMPLES:
+            is_address = value and (message.has_address or is_code)
+            occurrences.examples[message, owners.shown_place(value) if is_address else value] = None
+        if len(self._match_cache) < MAX_SIGNATURES and self._is_unambiguous(message, match, value):
+            self._match_cache[message, match[0]] = occurrences
         return True
 
-    def _needs_no_context(self, message: Message, match: re.Match[bytes], place: str) -> bool:
+    def _is_unambiguous(self, message: Message, match: re.Match[bytes], address: str) -> bool:
         """Return whether the matched text alone shows that an error is about Redis."""
         if message.kind.unless:
             return False
-        has_own_place = message.has_place and bool(match[1])
-        is_at_redis = has_own_place and owners.of_place(place, self._target) == "redis"
-        return is_at_redis or message.origin == "messages"
+        has_address = message.has_address and bool(match[1])
+        is_redis_address = has_address and owners.of_place(address, self._target) == "redis"
+        return is_redis_address or message.origin == "messages"
 
-    def _owner(
+    def _attribute_error(
         self, block: Block, line: Line, match: re.Match[bytes], message: Message, value: str
     ) -> tuple[owners.Owner | None, str]:
         """Return a message's source (None if it is not an error) and its address or value."""
         if message.origin == "messages":
             return "redis", value
-        place = value.rstrip(".:)]}\\") if message.has_place else ""
-        if place and (owner := owners.of_place(place, self._target)) != "unknown":
-            return owner, place
+        address = value.rstrip(".:)]}\\") if message.has_address else ""
+        if address and (owner := owners.of_place(address, self._target)) != "unknown":
+            return owner, address
         if not owners.is_error(line.before, line.after):
             return None, value
         error = owners.record(line.before + line.after, line.following)
         if message.origin == "generic":
             stack = message.kind.stack.encode()
-            is_ours = re.search(stack, error) if stack else owners.of_error(error, "") == "redis"
-            return "redis" if is_ours else None, value
-        if not place and (message.has_place or message.origin == "codes"):
-            place = owners.place_in(error)
-        owner = owners.of_place(place, self._target)
+            is_redis_error = (
+                re.search(stack, error) if stack else owners.of_error(error, "") == "redis"
+            )
+            return "redis" if is_redis_error else None, value
+        if not address and (message.has_address or message.origin == "codes"):
+            address = owners.place_in(error)
+        owner = owners.of_place(address, self._target)
         if owner == "unknown":
-            owner = owners.of_error(error, place)
-        if owner == "unknown" and message.origin == "codes" and line.number <= self._foreign_until:
-            return "other", place
+            owner = owners.of_error(error, address)
+        if (
+            owner == "unknown"
+            and message.origin == "codes"
+            and line.number <= self._non_redis_end_line
+        ):
+            return "other", address
         if owner == "unknown":
             start = match.start() - len(line.before)
             preceding = block.text[max(0, start - AHEAD) : start] or text.plain(block.behind)
             owner = owners.of_neighbours(error, preceding, line.following)
         if owner == "other":
-            self._foreign_until = line.number + error.count(b"\n")
-        return owner, place
+            self._non_redis_end_line = line.number + error.count(b"\n")
+        return owner, address
 
     def _count_unknown(self, line: Line, error: bytes) -> None:
         unknown = self._result.unknown
-        gist = owners.gist(error)
-        count(unknown, gist if gist in unknown or len(unknown) < MAX_UNKNOWN else "", line)
+        summary = owners.gist(error)
+        count(unknown, summary if summary in unknown or len(unknown) < MAX_UNKNOWN else "", line)
 
-    def result(self) -> Scan:
+    def finalize(self) -> Scan:
         """Return the scan result, keeping only the strongest evidence for each error kind.
 
         Confirmed Redis errors take precedence over errors that do not mention a service. Within
         each group, full messages take precedence over bare error codes.
         """
         result, codes = self._result, self._codes
-        result.certain |= self._restarts.loops()
+        result.certain |= self._restarts.find_crash_loops()
         # The server logs some harmless errors once per startup.
         starts = result.certain["ready"].count if "ready" in result.certain else 0
         result.of_server = {
-            signature: tally
-            for signature, tally in result.of_server.items()
-            if tally.count >= max(REPEATED, starts + 1)
+            signature: occurrences
+            for signature, occurrences in result.of_server.items()
+            if occurrences.count >= max(REPEATED, starts + 1)
         }
         result.certain |= _without(codes.certain, result.certain)
         result.unowned |= _without(codes.unowned, result.unowned)
@@ -376,26 +400,26 @@ _Match = tuple[re.Match[bytes], Message | None]
 
 
 def _unexplained(
-    block: Block, patterns: Iterable[re.Pattern[bytes]], explained: set[int]
+    block: Block, patterns: Iterable[re.Pattern[bytes]], matched_line_ends: set[int]
 ) -> list[_Match]:
     """Return one match per line, skipping lines that were already matched."""
     by_line: dict[int, _Match] = {}
     for pattern in patterns:
         for match in pattern.finditer(block.text):
             end = block.text.find(b"\n", match.start())
-            if end not in explained and match.start() < block.end:
+            if end not in matched_line_ends and match.start() < block.end:
                 by_line.setdefault(end, (match, None))
     return list(by_line.values())
 
 
-def _introduces(block: Block, line: Line, offset: int, explained: set[int]) -> bool:
+def _introduces(block: Block, line: Line, offset: int, matched_line_ends: set[int]) -> bool:
     """Return whether an already recognized error is in a line's stack trace, or right after it."""
     end = block.text.find(b"\n", offset)
     for _line in range(owners.record(line.before, line.following).count(b"\n") + 1):
         if end < 0:
             return False
         end = block.text.find(b"\n", end + 1)
-        if end in explained or end >= block.end:  # the next block reports the error itself
+        if end in matched_line_ends or end >= block.end:  # the next block reports the error itself
             return True
     return False
 
@@ -434,14 +458,20 @@ def _reporting(success: re.Pattern[bytes], lines: Iterable[Line]) -> list[Line]:
     ]
 
 
-def _latest(known: Line | None, newest_first: Iterable[Line]) -> Line | None:
+def _latest(current: Line | None, newest_first: Iterable[Line]) -> Line | None:
     line = next(iter(newest_first), None)
-    return known if line is None or (known and known.is_after(line)) else line
+    return current if line is None or (current and current.is_after(line)) else line
 
 
-def _without(tallies: Mapping[str, Tally], better: Mapping[str, Tally]) -> dict[str, Tally]:
-    def family(name: str) -> str:
+def _without(
+    errors_by_key: Mapping[str, Tally], preferred: Mapping[str, Tally]
+) -> dict[str, Tally]:
+    def get_base_kind(name: str) -> str:
         return kinds.load()[name].narrows or name
 
-    taken = set(map(family, better))
-    return {name: tally for name, tally in tallies.items() if family(name) not in taken}
+    preferred_kinds = set(map(get_base_kind, preferred))
+    return {
+        name: occurrences
+        for name, occurrences in errors_by_key.items()
+        if get_base_kind(name) not in preferred_kinds
+    }

@@ -57,7 +57,7 @@ class Block(Struct, frozen=True):
 
 def blocks(chunks: Iterable[bytes]) -> Iterator[Block]:
     """Yield a log in blocks that end at a line break, unless a line is longer than a block."""
-    pending, behind, line = bytearray(), b"", 1
+    pending, lookbehind, line = bytearray(), b"", 1
     for chunk in chunks:
         pending += chunk
         while len(pending) >= BLOCK + AHEAD:
@@ -66,12 +66,12 @@ def blocks(chunks: Iterable[bytes]) -> Iterator[Block]:
             del pending[:cut]
             body = plain(raw[:cut])
             breaks = body.count(b"\n")
-            yield Block(body + plain(raw[cut:]), len(body), line, breaks, raw, behind)
-            behind = raw[max(0, cut - AHEAD) : cut]
+            yield Block(body + plain(raw[cut:]), len(body), line, breaks, raw, lookbehind)
+            lookbehind = raw[max(0, cut - AHEAD) : cut]
             line += breaks
     body = plain(bytes(pending))
     if body.strip() or line > 1:
-        yield Block(body, len(body), line, body.count(b"\n"), bytes(pending), behind)
+        yield Block(body, len(body), line, body.count(b"\n"), bytes(pending), lookbehind)
 
 
 def in_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:

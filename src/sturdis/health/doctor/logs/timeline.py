@@ -60,103 +60,114 @@ def proof_of_end(kind: Kind, tally: Tally, scan: Scan, server: ServerNow | None)
         return _later_start(tally, scan, server)
     if len(tally.last_by_process) >= MAX_PROCESSES:
         return ""
-    proofs = []
+    all_evidence = []
     for process, last in tally.last_by_process.items():
-        ending = scan.endings.get(process, Ending())
-        proof = _from_log(kind, tally, last, ending, with_name=scan.has_several_logs)
-        if server and not proof:
-            proof = _from_server(kind, tally, last, ending, server)
-        proofs.append(proof)
-    return proofs[-1] if all(proofs) else ""
+        activity = scan.endings.get(process, Ending())
+        evidence = _from_log(kind, tally, last, activity, with_name=scan.has_several_logs)
+        if server and not evidence:
+            evidence = _from_server(kind, tally, last, activity, server)
+        all_evidence.append(evidence)
+    return all_evidence[-1] if all(all_evidence) else ""
 
 
 def least_age(line: Line, now: float) -> float | None:
     """Return a lower bound on a line's age in seconds, or None if unknown."""
     time = line.latest_time
-    age = time.age(now) if time else None
+    age = time.get_age_range(now) if time else None
     return age[0] if age else None
 
 
-def _stable_since(kind: Kind, tally: Tally, server: ServerNow) -> str:
-    required = max(STABLE_SECONDS, 2 * tally.longest_pause)
+def _stable_since(kind: Kind, occurrences: Tally, server: ServerNow) -> str:
+    required_seconds = max(STABLE_SECONDS, 2 * occurrences.longest_pause)
     if kind.id == restarts.OF_SERVER:
         uptime = server.uptime or 0
-        return f"the server has been running for {lasting(uptime)}" if uptime >= required else ""
-    youngest = min(server.worker_ages or (), default=0)
-    if youngest < required or server.has_stopped_workers:
+        return (
+            f"the server has been running for {lasting(uptime)}"
+            if uptime >= required_seconds
+            else ""
+        )
+    min_worker_age = min(server.worker_ages or (), default=0)
+    if min_worker_age < required_seconds or server.has_stopped_workers:
         return ""
-    return f"all workers have been connected for at least {lasting(youngest)}"
+    return f"all workers have been connected for at least {lasting(min_worker_age)}"
 
 
-def _later_start(tally: Tally, scan: Scan, server: ServerNow | None) -> str:
+def _later_start(occurrences: Tally, scan: Scan, server: ServerNow | None) -> str:
     starts = scan.certain["ready"].last_by_process if "ready" in scan.certain else {}
-    failures = tally.last_by_process.items()
+    failures = occurrences.last_by_process.items()
     if all(process in starts and starts[process].is_after(last) for process, last in failures):
         position = scan.certain["ready"].last.position(with_name=scan.has_several_logs)
         return f"a server started after that, in {position}"
     if (
         server
         and server.uptime is not None
-        and server.uptime < (least_age(tally.last, server.now) or 0)
+        and server.uptime < (least_age(occurrences.last, server.now) or 0)
     ):
         return f"the server started after that, {lasting(server.uptime)} ago"
     return ""
 
 
-def _required_pause(kind: Kind, tally: Tally) -> float:
+def _required_pause(kind: Kind, occurrences: Tally) -> float:
     """Return how many error-free seconds must pass before an error counts as resolved."""
     minimum = RETRY_SECONDS if kind.id in BLOCKING | REFUSALS else QUIET_SECONDS
-    return max(minimum, 2 * tally.longest_pause)
+    return max(minimum, 2 * occurrences.longest_pause)
 
 
-def _quiet_seconds(last: Line, ending: Ending) -> float:
+def _quiet_seconds(last: Line, activity: Ending) -> float:
     """Return how long a process kept logging after its last error, or 0 if unknown."""
-    time = ending.timed.time if ending.timed else None
-    return (time.since(last.latest_time) if time else None) or 0
+    time = activity.timed.time if activity.timed else None
+    return (time.seconds_since(last.latest_time) if time else None) or 0
 
 
-def _from_log(kind: Kind, tally: Tally, last: Line, ending: Ending, *, with_name: bool) -> str:
-    quiet = _quiet_seconds(last, ending)
-    is_quiet = quiet >= _required_pause(kind, tally)
-    is_one_outage = tally.longest_pause <= RETRY_SECONDS
-    if ending.completed and ending.completed.is_after(last):
+def _from_log(
+    kind: Kind, occurrences: Tally, last: Line, activity: Ending, *, with_name: bool
+) -> str:
+    quiet_seconds = _quiet_seconds(last, activity)
+    is_quiet = quiet_seconds >= _required_pause(kind, occurrences)
+    is_one_outage = occurrences.longest_pause <= RETRY_SECONDS
+    if activity.completed and activity.completed.is_after(last):
         # A misconfigured Queue can keep failing while the same process completes jobs.
-        was_stopped = not ending.completed_between(tally.first, last) and is_one_outage
+        was_stopped = not activity.has_completion_between(occurrences.first, last) and is_one_outage
         if (kind.id in BLOCKING | REFUSALS and (is_quiet or was_stopped)) or (
             kind.id in SPORADIC and is_quiet
         ):
             return (
-                f"a job completed after that, in {ending.completed.position(with_name=with_name)}"
+                f"a job completed after that, in {activity.completed.position(with_name=with_name)}"
             )
     # Errors at localhost usually come from a second client, which lacks its connection options.
     has_ended = is_quiet or (is_one_outage and kind.id != "loopback")
-    if kind.id in OUTAGES and has_ended and ending.connected and ending.connected.is_after(last):
-        return (
-            f"the client connected after that, in {ending.connected.position(with_name=with_name)}"
-        )
+    if (
+        kind.id in OUTAGES
+        and has_ended
+        and activity.connected
+        and activity.connected.is_after(last)
+    ):
+        return f"the client connected after that, in {activity.connected.position(with_name=with_name)}"
     return ""
 
 
-def _from_server(kind: Kind, tally: Tally, last: Line, ending: Ending, server: ServerNow) -> str:
-    age, required = least_age(last, server.now), _required_pause(kind, tally)
+def _from_server(
+    kind: Kind, occurrences: Tally, last: Line, activity: Ending, server: ServerNow
+) -> str:
+    age, required_seconds = least_age(last, server.now), _required_pause(kind, occurrences)
     uptime = server.uptime
-    if kind.id in SERVER_EVENTS and age and uptime and min(age, uptime) >= required:
+    if kind.id in SERVER_EVENTS and age and uptime and min(age, uptime) >= required_seconds:
         return f"the server has been running for {lasting(uptime)}"
     if not server.worker_ages or server.has_stopped_workers:
         return ""
-    quiet = _quiet_seconds(last, ending)
-    if kind.id in BLOCKING | REFUSALS | SPORADIC and quiet >= required:
-        return (
-            f"the log continues for {lasting(quiet)} without this error, and workers are connected"
-        )
-    return _from_reconnects(kind, tally, age, server)
+    quiet_seconds = _quiet_seconds(last, activity)
+    if kind.id in BLOCKING | REFUSALS | SPORADIC and quiet_seconds >= required_seconds:
+        return f"the log continues for {lasting(quiet_seconds)} without this error, and workers are connected"
+    return _from_reconnects(kind, occurrences, age, server)
 
 
-def _from_reconnects(kind: Kind, tally: Tally, age: float | None, server: ServerNow) -> str:
+def _from_reconnects(kind: Kind, occurrences: Tally, age: float | None, server: ServerNow) -> str:
     # A worker that stayed connected throughout does not show that the failing process recovered.
     if age is None or not server.worker_ages or max(server.worker_ages) > age + UPTIME_PRECISION:
         return ""
-    is_one_restart = tally.longest_pause <= RETRY_SECONDS and server.started_during(tally)
+    is_one_restart = occurrences.longest_pause <= RETRY_SECONDS and server.was_started_during(
+        occurrences
+    )
     if (
         kind.id in OUTAGES | {"reset"}
         and is_one_restart
@@ -164,9 +175,9 @@ def _from_reconnects(kind: Kind, tally: Tally, age: float | None, server: Server
     ):
         return "the server started after that, and workers have connected since"
     has_resumed = server.last_completion is not None and server.last_completion < age
-    is_quiet = age >= max(FAILOVER_SECONDS, 2 * tally.longest_pause)
+    is_quiet = age >= max(FAILOVER_SECONDS, 2 * occurrences.longest_pause)
     if kind.id == "readonly" and server.info.get("role") == "master" and has_resumed and is_quiet:
         return "all current workers connected to the master after that, and have completed jobs"
-    if kind.id in BLOCKING and age >= _required_pause(kind, tally):
+    if kind.id in BLOCKING and age >= _required_pause(kind, occurrences):
         return "all current workers connected after that"
     return ""

@@ -24,15 +24,15 @@ class Time(Struct, frozen=True):
     """Candidate Unix times, assuming UTC if there is no time zone. Empty without a full date. An
     ambiguous date such as 01/02/2026 has two candidates, most likely first."""
 
-    def since(self, other: "Time | None") -> float | None:
+    def seconds_since(self, other: "Time | None") -> float | None:
         """Return the seconds from `other` to this time; None if they cannot be compared."""
         if not (other and self.readings and other.readings):
             return None
         if (self.epoch is None) != (other.epoch is None):
             return None
-        return min((own - theirs for own in self.readings for theirs in other.readings), key=abs)
+        return min((end - start for end in self.readings for start in other.readings), key=abs)
 
-    def age(self, now: float) -> tuple[float, float] | None:
+    def get_age_range(self, now: float) -> tuple[float, float] | None:
         """Return the minimum and maximum possible age in seconds, or None if unknown."""
         margin = MAX_ZONE_OFFSET if self.epoch is None else 0
         ages = [now - time for time in self.readings if time <= now + margin + MAX_CLOCK_SKEW]
@@ -83,17 +83,19 @@ def _parsed(match: re.Match[str]) -> Time:
     if match["half"]:
         hour = hour % 12 + (12 if match["half"] == "pm" else 0)
     clock = f"{hour:02}:{minute:02}:{second:02}{match['fraction'] or ''}{match['offset'] or 'Z'}"
-    readings = []
+    candidates = []
     for year, month, day in _dates(match["date"] or ""):
         with suppress(ValueError):
-            readings.append(
+            candidates.append(
                 datetime.fromisoformat(f"{year}-{month:02}-{day:02} {clock}").timestamp()
             )
-    if len(readings) == 1 and (match["offset"] or match["utc"]):
+    if len(candidates) == 1 and (match["offset"] or match["utc"]):
         with suppress(ValueError, OverflowError):
-            return _in_utc(readings[0])
-    written = re.sub(r"(?<=\d)t", " ", match.string[match.start() : match.end("clock")]).title()
-    return Time(f"{written} {(match['half'] or '').upper()}".strip(), None, tuple(readings))
+            return _in_utc(candidates[0])
+    display_text = re.sub(
+        r"(?<=\d)t", " ", match.string[match.start() : match.end("clock")]
+    ).title()
+    return Time(f"{display_text} {(match['half'] or '').upper()}".strip(), None, tuple(candidates))
 
 
 def _dates(date: str) -> list[tuple[int, int, int]]:

@@ -100,28 +100,32 @@ def _content(line: bytes) -> tuple[str, str]:
 def error_in(line: bytes) -> str | None:
     """Return the error that a line reports, without its time and level; None if it reports none."""
     content, level = _content(line)
-    first = content.lstrip("\n").partition("\n")[0][:MAX_HEADLINE]
-    if _DETAIL.match(first) or _SERVER_LINE.match(first) or _CONTROL_FLOW.search(first):
+    first_line = content.lstrip("\n").partition("\n")[0][:MAX_HEADLINE]
+    if (
+        _DETAIL.match(first_line)
+        or _SERVER_LINE.match(first_line)
+        or _CONTROL_FLOW.search(first_line)
+    ):
         return None
     if consoles.is_error_level(level):
-        return None if _HARMLESS.match(first) else content or "(no message)"
+        return None if _HARMLESS.match(first_line) else content or "(no message)"
     for pattern in (_ERROR_LEVEL, _EXCEPTION, _JOB_FAILED, _FAILURE):
-        match = pattern.search(first)
-        if not match or _HARMLESS.match(first, match.end()):
+        match = pattern.search(first_line)
+        if not match or _HARMLESS.match(first_line, match.end()):
             continue
         if (
             pattern is _FAILURE
             and match[0].endswith(":")
-            and first[match.end() :].strip().isdecimal()
+            and first_line[match.end() :].strip().isdecimal()
         ):
             continue
-        is_calm = level in ("10", "20", "30") or _CALM_LEVEL.search(
-            f"{level} {first[: match.start()]}"
+        is_low_severity = level in ("10", "20", "30") or _CALM_LEVEL.search(
+            f"{level} {first_line[: match.start()]}"
         )
-        if is_calm and pattern in (_ERROR_LEVEL, _FAILURE):
+        if is_low_severity and pattern in (_ERROR_LEVEL, _FAILURE):
             continue
         start = match.end() if pattern is _ERROR_LEVEL else 0
-        return content.lstrip("\n")[start:].lstrip(" :|-\t") or first
+        return content.lstrip("\n")[start:].lstrip(" :|-\t") or first_line
     return None
 
 
@@ -136,13 +140,13 @@ def details(line: bytes, following: Iterable[bytes]) -> list[str]:
     prefix = owners.prefix_of(line)
     message: list[str] = []
     trace: list[str] = []
-    for later in following:
-        if owners.prefix_of(later) != prefix:
+    for next_line in following:
+        if owners.prefix_of(next_line) != prefix:
             continue
-        content, _level = _content(later)
+        content, _level = _content(next_line)
         if _DETAIL.match(content):
             trace.append(content)
-        elif trace or error_in(later):
+        elif trace or error_in(next_line):
             break
         else:
             message.append(content)
@@ -190,8 +194,8 @@ def thrower(error: str, preceding: Sequence[bytes]) -> Thrower:
     if not frames and preceding and _content(preceding[-1])[0].startswith(" "):
         paths = _PYTHON_FRAME.findall(b"\n".join(preceding))
         frames = [path.decode(errors="replace") for path in paths[-1:]]
-    for written in frames:
-        frame = re.sub(r"\\+", "/", written)
+    for raw_frame in frames:
+        frame = re.sub(r"\\+", "/", raw_frame)
         if _TRANSPARENT.search(frame):
             continue
         package = _PACKAGE.match(frame)

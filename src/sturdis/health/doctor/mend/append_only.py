@@ -38,7 +38,7 @@ class SwitchOnFacts:
     neighbours: tuple[Neighbour, ...] | NotVisible = ()
 
     @property
-    def has_more(self) -> bool:
+    def snapshot_may_have_more_keys(self) -> bool:
         """Whether the old RDB file may hold more keys than the server does now."""
         snapshot_keys = 0 if self.snapshot is None else self.snapshot.keys
         return snapshot_keys is None or snapshot_keys > self.keys
@@ -68,7 +68,7 @@ class SwitchOnPlan:
             )
         if facts.snapshot:
             steps.append(f"Keep a copy of {facts.snapshot.path} as {facts.snapshot.copy}")
-        if not facts.has_more:
+        if not facts.snapshot_may_have_more_keys:
             steps.append(
                 "Save a snapshot with BGSAVE. The server loads it if it restarts before the "
                 "append-only file is complete."
@@ -95,26 +95,26 @@ def switch_on_plan(seen: SwitchOnFacts, commands: Commands) -> SwitchOnPlan | No
     Raises:
         DataError: `data.locked` or `data.no_room`.
     """
-    again = commands.sturdis("doctor", "--append-only")
+    retry_command = commands.sturdis("doctor", "--append-only")
     if seen.is_on:
         return None
     neighbours = () if isinstance(seen.neighbours, NotVisible) else seen.neighbours
-    if others := [neighbour for neighbour in neighbours if neighbour.files != ()]:
+    if conflicting_servers := [neighbour for neighbour in neighbours if neighbour.files != ()]:
         raise DataError(
             "data.locked",
-            f"{others[0].name} uses the same data directory as {seen.target}",
+            f"{conflicting_servers[0].name} uses the same data directory as {seen.target}",
             why="the two servers would overwrite each other's files",
             do="give each server its own directory. For the steps, run:\n"
             f"  {commands.sturdis('verify')}",
         )
     # The factor 2 leaves room for the writes that arrive during the rewrite.
-    need = 2 * seen.data + (seen.old.size if seen.old else 0)
-    if seen.free is not None and seen.free < need:
+    required_bytes = 2 * seen.data + (seen.old.size if seen.old else 0)
+    if seen.free is not None and seen.free < required_bytes:
         raise DataError(
             "data.no_room",
             f"there is not enough disk space in {seen.place} for an append-only file",
-            why=f"the file may need {human_bytes(need)}, but only {human_bytes(seen.free)} is "
+            why=f"the file may need {human_bytes(required_bytes)}, but only {human_bytes(seen.free)} is "
             "free. Redis refuses writes when its disk is full",
-            do=f"free some disk space, and then run:\n  {again}",
+            do=f"free some disk space, and then run:\n  {retry_command}",
         )
-    return SwitchOnPlan(seen, f"{again} --yes")
+    return SwitchOnPlan(seen, f"{retry_command} --yes")

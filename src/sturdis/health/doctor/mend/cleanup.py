@@ -52,17 +52,19 @@ class CleanupPlan:
             f"Memory usage is {self.use}. Deleting stops when it drops to {ENOUGH_PERCENT}% of "
             "maxmemory."
         )
-        kept = (
+        retention_note = (
             "Waiting, active, delayed and failed jobs are kept. After a job is deleted, a new job "
             "with the same jobId can be added."
         )
-        final = (
+        warning = (
             "This cannot be undone. To save the jobs to a file first, run this instead:\n"
             f"  {self.saving or PLAIN.sturdis(*SAVING)}"
         )
-        notes = [usage, kept, final]
-        if more := len(self.shares[SHOWN:]):
-            notes.insert(0, f"Not shown: {counted(more, 'smaller entry', 'smaller entries')}.")
+        notes = [usage, retention_note, warning]
+        if hidden_count := len(self.shares[SHOWN:]):
+            notes.insert(
+                0, f"Not shown: {counted(hidden_count, 'smaller entry', 'smaller entries')}."
+            )
         title = f"Plan: delete completed jobs and old events from {self.target}"
         return Outline(title, rows=[*map(_row, self.shares[:SHOWN])], notes=notes)
 
@@ -136,17 +138,17 @@ def free_memory(
         AccessError: The server refuses the credentials.
     """
     what = f"cannot find out what is using the memory of {name}"
-    with Link(address) as link, scripts.allowed(link, what):
-        before = memory_use(link)
-        if before.is_low:
+    with Link(address) as conn, scripts.allowed(conn, what):
+        before = memory_use(conn)
+        if before.is_below_target:
             return Freed(name, before, before)
-        everything = Retention(completed=-ALWAYS / 1000)  # even if a worker's clock is ahead
-        plan = clean.plan(link, (), everything, progress=searching, whole_node=True)
+        retention = Retention(completed=-ALWAYS / 1000)  # even if a worker's clock is ahead
+        plan = clean.plan(conn, (), retention, progress=searching, whole_node=True)
         if plan.size < memory.WORTH_CLEANING:
             return Freed(name, before, before, coverage=plan.coverage)
-        agreed = commands.sturdis("doctor", "--free-memory", "--yes")
+        confirm_command = commands.sturdis("doctor", "--free-memory", "--yes")
         shares = [*map(_share, plan.parts)]
-        agree(CleanupPlan(name, before, shares, agreed, commands.sturdis(*SAVING)))
+        agree(CleanupPlan(name, before, shares, confirm_command, commands.sturdis(*SAVING)))
         entry: dict[str, object] = {"jobs": 0, "events": 0, "export": None}
         entry |= {"command": "doctor --free-memory", "origin": origin}
 
@@ -155,9 +157,9 @@ def free_memory(
             deleted(cleaned.jobs, cleaned.events)
 
         with log.recording("clean", name, entry):
-            result = clean.clean(link, plan, Export(None), done=record_progress, until_free=True)
+            result = clean.clean(conn, plan, Export(None), done=record_progress, until_free=True)
             record_progress(result)
-        return Freed(name, before, memory_use(link), result.jobs, result.events, plan.coverage)
+        return Freed(name, before, memory_use(conn), result.jobs, result.events, plan.coverage)
 
 
 def _share(part: Part) -> MemoryShare:

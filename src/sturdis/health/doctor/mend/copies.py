@@ -98,8 +98,8 @@ def find(folder: Path) -> list[Path]:
 def is_kept_by(server: Reached, copy: Path) -> bool:
     """Return whether a copy belongs to the running local deployment of this master."""
     group = data_folder.group_of(Path(server.running.at.data)) if server.running else None
-    places = [group / name / guard.KEPT_FOLDER for name in members.SERVERS] if group else []
-    return any(copy.resolve().parent == place.resolve() for place in places)
+    backup_dirs = [group / name / guard.KEPT_FOLDER for name in members.SERVERS] if group else []
+    return any(copy.resolve().parent == backup_dir.resolve() for backup_dir in backup_dirs)
 
 
 def remove(copy: Path) -> None:
@@ -128,50 +128,56 @@ def compare(copy: Path, master: Link, work: Path) -> Compared:
     return Compared(copy, unknown=f"no server on this machine can load the copy: {reason}")
 
 
-def _compare_with(program: str, copy: Path, master: Link, folder: Path) -> Compared:
+def _compare_with(binary: str, copy: Path, master: Link, folder: Path) -> Compared:
     shutil.copytree(copy / guard.FOLDER, folder / guard.FOLDER)
     settings = ("--appendonly", "yes", "--aof-load-truncated", "no", *SETTINGS)
-    with scratch.serving(program, folder, settings) as (link, _address):
-        exported = export(link, folder / "export.jsonl")
+    with scratch.serving(binary, folder, settings) as (conn, _address):
+        exported = export(conn, folder / "export.jsonl")
         jobs, gaps = _lacking_jobs(master, folder / "export.jsonl")
-        keys = [*_lacking_keys(link, master, exported.queues)]
-        return Compared(copy, jobs, keys, ". ".join((*gaps, *_not_compared(copy, link))))
+        keys = [*_lacking_keys(conn, master, exported.queues)]
+        return Compared(copy, jobs, keys, ". ".join((*gaps, *_not_compared(copy, conn))))
 
 
-def _not_compared(copy: Path, link: Link) -> Iterator[str]:
+def _not_compared(copy: Path, conn: Link) -> Iterator[str]:
     """Yield a message for each part of a copy that is not compared: extra files and functions."""
-    parts = copy / guard.FOLDER
-    loaded = manifest.parse((parts / guard.MANIFEST).read_bytes()).loaded
-    known = {parts, copy / data_folder.POSITION, copy / data_folder.RECORD, parts / guard.MANIFEST}
-    known |= {parts / os.fsdecode(entry.name) for entry in loaded}
-    for path in sorted({*copy.iterdir(), *parts.iterdir()} - known):
+    aof_dir = copy / guard.FOLDER
+    entries = manifest.parse((aof_dir / guard.MANIFEST).read_bytes()).active_files
+    expected_paths = {
+        aof_dir,
+        copy / data_folder.POSITION,
+        copy / data_folder.RECORD,
+        aof_dir / guard.MANIFEST,
+    }
+    expected_paths |= {aof_dir / os.fsdecode(entry.name) for entry in entries}
+    for path in sorted({*copy.iterdir(), *aof_dir.iterdir()} - expected_paths):
         yield f"{path.relative_to(copy)} was not compared"
-    if link.call("FUNCTION", "LIST") != link.call("FUNCTION", "LIST", "LIBRARYNAME", stamp.LIBRARY):
+    if conn.call("FUNCTION", "LIST") != conn.call("FUNCTION", "LIST", "LIBRARYNAME", stamp.LIBRARY):
         yield "Function libraries were not compared"
 
 
 def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:
     """Return the exported jobs missing from the master, and any gaps in the export."""
-    saved = restore_file.read(file)
-    options = Options(release=0 if all(saved.releases.values()) else ANY_RELEASE)
+    export_info = restore_file.read(file)
+    options = Options(release=0 if all(export_info.releases.values()) else ANY_RELEASE)
     with Masters(master) as masters:
-        by_queue = targets(masters, saved, options)
+        by_queue = targets(masters, export_info, options)
         dry_run = {queue: replace(target, is_plan=True) for queue, target in by_queue.items()}
-        with surveyed(file, saved, dry_run) as survey:
-            plan.decide(survey, options)
+        with surveyed(file, export_info, dry_run) as job_index:
+            plan.decide(job_index, options)
             jobs = [
-                Conflict.of(survey.job(offset)) for offset in survey.offsets("verdict != 'present'")
+                Conflict.from_job(job_index.read_job(offset))
+                for offset in job_index.select_offsets("verdict != 'present'")
             ]
-    return jobs, [*saved.gaps, *saved.causes.values()]
+    return jobs, [*export_info.gaps, *export_info.causes.values()]
 
 
 def _lacking_keys(copy: Link, master: Link, copy_queues: Sequence[Queue]) -> Iterator[bytes]:
     """Yield the keys in a copy that contain data missing from the master."""
     (keyspace_info,) = client.ask(copy, [("INFO", "keyspace")])
     for db in map(int, re.findall(r"^db(\d+):", text(keyspace_info), re.MULTILINE)):
-        in_db = [queue for queue in copy_queues if (queue.db or 0) == db]
-        moving = {to_bytes(queue.key(name)) for queue in in_db for name in MOVING}
-        prefixes = tuple(to_bytes(queue.key("")) for queue in in_db)
+        db_queues = [queue for queue in copy_queues if (queue.db or 0) == db]
+        state_keys = {to_bytes(queue.key(name)) for queue in db_queues for name in MOVING}
+        prefixes = tuple(to_bytes(queue.key("")) for queue in db_queues)
         with keyspace.selected(copy, db), keyspace.selected(master, db):
             for page in client.steps(copy):
                 ttls = client.ask(copy, (("PTTL", key) for key in page))
@@ -180,7 +186,7 @@ def _lacking_keys(copy: Link, master: Link, copy_queues: Sequence[Queue]) -> Ite
                     for key, ttl in zip(page, ttls, strict=True)
                     if ttl != -1 and key.startswith(prefixes) and key.endswith(EXPIRING)
                 }
-                yield from _differing(copy, master, sorted({*page} - moving - locks))
+                yield from _differing(copy, master, sorted({*page} - state_keys - locks))
 
 
 def _differing(copy: Link, master: Link, keys: Sequence[bytes]) -> Iterator[bytes]:
@@ -190,14 +196,16 @@ def _differing(copy: Link, master: Link, keys: Sequence[bytes]) -> Iterator[byte
     values = client.ask(
         copy, ((read[0], key, *read[1:]) for key, read in reads.items()), measure=False
     )
-    questions = [
-        (key, command, answer)
+    checks = [
+        (key, command, expected)
         for key, value in zip(reads, values, strict=True)
-        for command, answer in _questions(key, kinds[key], value)
+        for command, expected in _questions(key, kinds[key], value)
     ]
-    replies = budget.call_all(master, [command for _key, command, _answer in questions])
-    asked = zip(questions, replies, strict=True)
-    yield from dict.fromkeys(key for (key, _command, answer), reply in asked if reply != answer)
+    replies = budget.call_all(master, [command for _key, command, _expected in checks])
+    results = zip(checks, replies, strict=True)
+    yield from dict.fromkeys(
+        key for (key, _command, expected), reply in results if reply != expected
+    )
 
 
 def _questions(key: bytes, kind: Reply, value: Reply) -> Iterator[tuple[Command, object]]:

@@ -126,9 +126,9 @@ def heal_plan(seen: RefusedWrites, commands: Commands) -> HealPlan | None:
     Raises:
         TargetError: `target.not_healed`: writes are refused for another reason.
     """
-    agreed = commands.sturdis("doctor", "--heal", "--yes")
+    confirm_command = commands.sturdis("doctor", "--heal", "--yes")
     if seen.state is WriteState.TAKES:
-        rewrite = HealPlan(seen.target, CUT_SHORT, agreed, is_refusing=False)
+        rewrite = HealPlan(seen.target, CUT_SHORT, confirm_command, is_refusing=False)
         return rewrite if seen.is_cut_short else None
     if seen.state is WriteState.OTHER or not seen.is_on:
         why = seen.reply if seen.is_on else f"{seen.reply}. Its append-only file is off"
@@ -138,7 +138,7 @@ def heal_plan(seen: RefusedWrites, commands: Commands) -> HealPlan | None:
             why=why,
             do=f"find out what is wrong (nothing was changed):\n  {commands.sturdis('doctor')}",
         )
-    return HealPlan(seen.target, seen.reply, agreed)
+    return HealPlan(seen.target, seen.reply, confirm_command)
 
 
 def is_stubborn(product: str, version: tuple[int, ...]) -> bool:
@@ -198,26 +198,26 @@ def heal_server(
             reason; or the server does not answer.
         AccessError: The server refuses the credentials.
     """
-    before = server.refusing()
+    before = server.probe_writes()
     plan = heal_plan(before, commands)
     if plan is None:
         return Healed(before.target, (), 0.0)
-    if why := server.still_fails():
+    if why := server.check_pending_write():
         raise still_failing(before, f"{why}. Nothing was changed", commands)
     agree(plan)
     start, steps = time.monotonic(), ["rewrote the append-only file"]
     if why := server.rewrite():
         raise still_failing(before, why, commands)
     done(steps[0])
-    after = server.refusing()
+    after = server.probe_writes()
     if after.state is not WriteState.TAKES and before.is_stubborn:
-        if why := server.toggle(longest_hold(time.monotonic() - start)):
+        if why := server.toggle_aof(longest_hold(time.monotonic() - start)):
             raise left_off(before.target, why, commands)
         steps.append("turned appendonly off and on again, with writes paused")
         done(steps[1])
-        after = server.refusing()
-    if after.state is not WriteState.TAKES or not server.lasts():
-        raise still_failing(before, server.refusing().reply, commands)
+        after = server.probe_writes()
+    if after.state is not WriteState.TAKES or not server.can_write_after_fsync():
+        raise still_failing(before, server.probe_writes().reply, commands)
     return Healed(before.target, tuple(steps), time.monotonic() - start)
 
 
@@ -250,16 +250,16 @@ class HealTarget:
     address: Address
     target: str
 
-    def refusing(self) -> RefusedWrites:
+    def probe_writes(self) -> RefusedWrites:
         """Test whether the server accepts writes by sending a no-op write.
 
         Raises:
             TargetError: The server does not answer. The other methods raise this too.
             AccessError: The server refuses the credentials.
         """
-        with Link(self.address) as link:
-            reply = link.call("DEL", _own_key(link))
-            info = self._info(link)
+        with Link(self.address) as conn:
+            reply = conn.call("DEL", _own_key(conn))
+            info = self._read_info(conn)
         state = WriteState.TAKES
         if isinstance(reply, ErrorReply):
             state = WriteState.MISCONF if OF_THE_FILE.match(reply.text) else WriteState.OTHER
@@ -269,93 +269,95 @@ class HealTarget:
             self.target, state, text(reply), is_on, _is_stubborn(info), may_have_zeros
         )
 
-    def still_fails(self) -> str:
+    def check_pending_write(self) -> str:
         """Return why a failed write still fails when the server retries it, or an empty string.
 
         The server retries failed writes every second, but does not retry a failed fsync.
         """
         deadline = time.monotonic() + RETRY_SECONDS
-        with Link(self.address) as link:
+        with Link(self.address) as conn:
             while True:
-                info = self._info(link)
-                unwritten = info.get("aof_buffer_length", "0")
-                if info.get("aof_last_write_status") != "err" or unwritten == "0":
+                info = self._read_info(conn)
+                pending_bytes = info.get("aof_buffer_length", "0")
+                if info.get("aof_last_write_status") != "err" or pending_bytes == "0":
                     return ""
                 if time.monotonic() > deadline:
-                    size = counted(int(unwritten), "byte")
+                    size = counted(int(pending_bytes), "byte")
                     return f"{size} could not be written, although the server retries every second"
                 clock.sleep(POLL_SECONDS)
 
-    def lasts(self) -> bool:
+    def can_write_after_fsync(self) -> bool:
         """Write and delete a key, and return whether writes still work after the next fsync."""
-        with Link(self.address) as link:
-            key = _own_key(link)
-            link.call("SET", key, "1", "PX", round(FSYNC_SECONDS * 1000))
-            link.call("DEL", key)
+        with Link(self.address) as conn:
+            key = _own_key(conn)
+            conn.call("SET", key, "1", "PX", round(FSYNC_SECONDS * 1000))
+            conn.call("DEL", key)
             deadline = time.monotonic() + FSYNC_SECONDS
             while time.monotonic() < deadline:
-                if isinstance(link.call("DEL", key), ErrorReply):
+                if isinstance(conn.call("DEL", key), ErrorReply):
                     return False
                 clock.sleep(POLL_SECONDS)
         return True
 
     def rewrite(self) -> str:
         """Rewrite the append-only file; return why that failed, or an empty string."""
-        with Link(self.address) as link:
-            if why := redis_rewrite.anew(link, lambda: self._info(link)) or self._failure(link):
+        with Link(self.address) as conn:
+            if why := redis_rewrite.anew(conn, lambda: self._read_info(conn)) or self._failure(
+                conn
+            ):
                 return why
-            if not _is_stubborn(self._info(link)):
-                self._settle()
+            if not _is_stubborn(self._read_info(conn)):
+                self._wait_until_writable()
         return ""
 
-    def toggle(self, seconds: float) -> str:
+    def toggle_aof(self, seconds: float) -> str:
         """Turn the AOF off and on with writes paused, and return an error message or "".
 
         The AOF is re-enabled even if the call is interrupted.
         """
-        with Link(self.address) as link:
+        with Link(self.address) as conn:
             deadline = time.monotonic() + seconds
-            self._allowed(link.call("CLIENT", "PAUSE", round(seconds * 1000), "WRITE"))
+            self._check_reply(conn.call("CLIENT", "PAUSE", round(seconds * 1000), "WRITE"))
             try:
-                self._allowed(link.call("CONFIG", "SET", "appendonly", "no"))
+                self._check_reply(conn.call("CONFIG", "SET", "appendonly", "no"))
                 try:
-                    self._await_rewrite(link, deadline)  # a running rewrite would block the next
+                    self._await_rewrite(conn, deadline)  # a running rewrite would block the next
                 finally:
-                    failure = self._switch_on(link, deadline)
-                return failure or self._await_rewrite(link, deadline)
+                    failure = self._enable_aof(conn, deadline)
+                return failure or self._await_rewrite(conn, deadline)
             finally:
-                link.call("CLIENT", "UNPAUSE")
+                conn.call("CLIENT", "UNPAUSE")
 
-    def _switch_on(self, link: Link, deadline: float) -> str:
+    def _enable_aof(self, conn: Link, deadline: float) -> str:
         while True:
-            reply = link.call("CONFIG", "SET", "appendonly", "yes")
+            reply = conn.call("CONFIG", "SET", "appendonly", "yes")
             if not isinstance(reply, ErrorReply):
                 return ""
             if time.monotonic() > deadline:
                 return reply.text
             clock.sleep(POLL_SECONDS)
 
-    def _await_rewrite(self, link: Link, deadline: float) -> str:
-        for _info in redis_rewrite.under_way(lambda: self._info(link)):
+    def _await_rewrite(self, conn: Link, deadline: float) -> str:
+        for _info in redis_rewrite.under_way(lambda: self._read_info(conn)):
             if time.monotonic() > deadline:
                 return (
                     "the rewrite is still running. The append-only file is enabled when it finishes"
                 )
-        return self._failure(link)
+        return self._failure(conn)
 
-    def _failure(self, link: Link) -> str:
-        return redis_rewrite.failure(self._info(link))
+    def _failure(self, conn: Link) -> str:
+        return redis_rewrite.failure(self._read_info(conn))
 
-    def _settle(self) -> None:
+    def _wait_until_writable(self) -> None:
         """Wait for at most `SETTLE_SECONDS` until writes are accepted."""
         deadline = time.monotonic() + SETTLE_SECONDS
-        while self.refusing().state is WriteState.MISCONF and time.monotonic() < deadline:
+        while self.probe_writes().state is WriteState.MISCONF and time.monotonic() < deadline:
             clock.sleep(POLL_SECONDS)
 
-    def _info(self, link: Link) -> dict[str, str]:
-        return replies.parse(text(self._allowed(link.call("INFO"))))
+    def _read_info(self, conn: Link) -> dict[str, str]:
+        return replies.parse(text(self._check_reply(conn.call("INFO"))))
 
-    def _allowed(self, reply: Reply) -> Reply:
+    def _check_reply(self, reply: Reply) -> Reply:
         return client.allowed(
             reply,
             f"{self.target} rejected a command that --heal needs",
@@ -364,15 +366,15 @@ class HealTarget:
         )
 
 
-def _own_key(link: Link) -> str:
+def _own_key(conn: Link) -> str:
     """Return a nonexistent key. In a Redis Cluster, it hashes to a slot on this node."""
-    is_cluster = replies.parse(text(link.call("INFO", "cluster"))).get("cluster_enabled") == "1"
-    nodes = link.call("CLUSTER", "NODES") if is_cluster else None
+    is_cluster = replies.parse(text(conn.call("INFO", "cluster"))).get("cluster_enabled") == "1"
+    nodes = conn.call("CLUSTER", "NODES") if is_cluster else None
     if not isinstance(nodes, bytes):
         return NOTHING
     return f"{own_keys.mark(own_keys.new_uuid(slots.parse(text(nodes))))}:heal"
 
 
 def _is_stubborn(info: Mapping[str, str]) -> bool:
-    product, release = servers.told(info)
-    return is_stubborn(product, tuple(int(part) for part in release.split(".") if part.isdecimal()))
+    product, version = servers.told(info)
+    return is_stubborn(product, tuple(int(part) for part in version.split(".") if part.isdecimal()))

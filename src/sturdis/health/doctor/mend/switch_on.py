@@ -69,22 +69,22 @@ def switch_on(
         AccessError: The server refuses the credentials.
     """
     server = _Server(address, target, commands)
-    facts = server.look()
+    facts = server.inspect()
     plan = switch_on_plan(facts, commands)
     verify = commands.sturdis("verify")
     if plan is None:
-        server.await_file(failures=0)
+        server.wait_for_rewrite(failures=0)
         return SwitchedOn(facts, (), 0.0, verify)
     agree(plan)
     start = time.monotonic()
-    kept = tuple(_keep(facts, commands))
-    for path in kept:
+    backup_paths = tuple(_keep(facts, commands))
+    for path in backup_paths:
         done(f"saved a copy of the old data as {path}")
-    if not facts.has_more:
+    if not facts.snapshot_may_have_more_keys:
         server.save()
         done("saved a snapshot")
-    server.turn_on()
-    return SwitchedOn(facts, kept, time.monotonic() - start, verify)
+    server.enable()
+    return SwitchedOn(facts, backup_paths, time.monotonic() - start, verify)
 
 
 FAILURES = "aof_rewrites_consecutive_failures"
@@ -99,17 +99,17 @@ class _Server:
     target: str
     commands: Commands
 
-    def look(self) -> SwitchOnFacts:
-        with Link(self.address) as link:
+    def inspect(self) -> SwitchOnFacts:
+        with Link(self.address) as conn:
             config = {}
             for name in ("appendonly", "dir", *FILE_NAMES):
-                reply = self._allowed(link.call("CONFIG", "GET", name))
+                reply = self._check_reply(conn.call("CONFIG", "GET", name))
                 if isinstance(reply, tuple) and reply:
                     config[name] = text(reply[1])
-            info = self._info(link)
+            info = self._read_info(conn)
         shows_paths = {"appendonly", "appendfilename", "dir"} <= config.keys()
         if not servers.is_dragonfly(info) and not shows_paths:
-            self._allowed(
+            self._check_reply(
                 ErrorReply("CONFIG GET does not return the location of the server's files")
             )
         if "appendonly" not in config:
@@ -127,17 +127,17 @@ class _Server:
             )  # fmt: skip
         host = machine.of_server(info, config)
         if isinstance(host, NotVisible):
-            raise self._elsewhere(aof_path, host)
+            raise self._inaccessible_dir_error(aof_path, host)
         if isinstance(host.disk_free, NotVisible):
-            raise self._elsewhere(aof_path, host.disk_free)
-        return self._facts(config, info, aof_path, host)
+            raise self._inaccessible_dir_error(aof_path, host.disk_free)
+        return self._collect_facts(config, info, aof_path, host)
 
-    def _facts(
+    def _collect_facts(
         self, config: dict[str, str], info: dict[str, str], aof_path: Path, host: Machine
     ) -> SwitchOnFacts:
-        again = self.commands.sturdis("doctor", "--append-only")
+        retry_command = self.commands.sturdis("doctor", "--append-only")
         try:
-            old = _find(aof_path)
+            old_aof = _find(aof_path)
             if isinstance(host.old_snapshot, NotVisible):
                 raise PermissionError(errno.EPERM, host.old_snapshot.reason)
         except OSError as error:
@@ -145,14 +145,14 @@ class _Server:
                 "data.not_readable",
                 f"this user does not have permission to read {aof_path.parent}",
                 why=f"{error.strerror}. Any files that the server overwrites there would be lost",
-                do=f"run this command as root or as the server's user:\n  {again}",
+                do=f"run this command as root or as the server's user:\n  {retry_command}",
             ) from error
         return SwitchOnFacts(
             self.target,
             is_on=False,
             place=str(aof_path),
             data=replies.number(info, "used_memory_dataset"),
-            old=old,
+            old=old_aof,
             snapshot=None if wrote_snapshot(info) else host.old_snapshot,
             keys=_keys(info),
             free=host.disk_free if isinstance(host.disk_free, int) else None,
@@ -161,51 +161,51 @@ class _Server:
 
     def save(self) -> None:
         """Run BGSAVE and wait, in case the server is killed before its AOF is complete."""
-        with Link(self.address) as link:
-            while "in progress" in text(reply := link.call("BGSAVE")):
-                self._await_save(link)
+        with Link(self.address) as conn:
+            while "in progress" in text(reply := conn.call("BGSAVE")):
+                self._await_save(conn)
             if isinstance(reply, ErrorReply):
-                raise self._not_written(reply.text)
-            if self._await_save(link).get("rdb_last_bgsave_status") != "ok":
-                raise self._not_written("BGSAVE failed, so nothing was changed")
+                raise self._write_failed_error(reply.text)
+            if self._await_save(conn).get("rdb_last_bgsave_status") != "ok":
+                raise self._write_failed_error("BGSAVE failed, so nothing was changed")
 
-    def _await_save(self, link: Link) -> dict[str, str]:
+    def _await_save(self, conn: Link) -> dict[str, str]:
         busy = {("rdb_bgsave_in_progress", "1"), ("aof_rewrite_in_progress", "1")}
-        while busy & (info := self._info(link)).items():
+        while busy & (info := self._read_info(conn)).items():
             clock.sleep(rewrite.POLL_SECONDS)
         return info
 
-    def turn_on(self) -> None:
+    def enable(self) -> None:
         """Enable the AOF. Disable it again if the first rewrite fails, or on Ctrl-C."""
         try:
-            with Link(self.address) as link:
-                failures = replies.number(self._info(link), FAILURES)
-                reply = link.call("CONFIG", "SET", "appendonly", "yes")
+            with Link(self.address) as conn:
+                failures = replies.number(self._read_info(conn), FAILURES)
+                reply = conn.call("CONFIG", "SET", "appendonly", "yes")
                 if isinstance(reply, ErrorReply):
-                    raise self._not_written(reply.text)
-            self.await_file(failures)
+                    raise self._write_failed_error(reply.text)
+            self.wait_for_rewrite(failures)
         except (KeyboardInterrupt, TargetError):
-            with signals.deferred(), Link(self.address) as link:
-                link.call("CONFIG", "SET", "appendonly", "no")
+            with signals.deferred(), Link(self.address) as conn:
+                conn.call("CONFIG", "SET", "appendonly", "no")
             raise
 
-    def await_file(self, failures: int) -> None:
+    def wait_for_rewrite(self, failures: int) -> None:
         """Wait for the rewrite; raise if it fails. `failures` is the failure count before it."""
-        with Link(self.address) as link:
-            for info in rewrite.under_way(lambda: self._info(link)):
+        with Link(self.address) as conn:
+            for info in rewrite.under_way(lambda: self._read_info(conn)):
                 # Redis 6.2 does not count failures; it schedules the next attempt after one.
                 is_retried = FAILURES not in info and info.get("aof_rewrite_scheduled") == "1"
                 if replies.number(info, FAILURES) > failures or (
                     is_retried and rewrite.failure(info)
                 ):
                     break
-            if why := rewrite.failure(self._info(link)):
-                raise self._not_written(why)
+            if why := rewrite.failure(self._read_info(conn)):
+                raise self._write_failed_error(why)
 
-    def _info(self, link: Link) -> dict[str, str]:
-        return replies.parse(text(self._allowed(link.call("INFO"))))
+    def _read_info(self, conn: Link) -> dict[str, str]:
+        return replies.parse(text(self._check_reply(conn.call("INFO"))))
 
-    def _allowed(self, reply: Reply) -> Reply:
+    def _check_reply(self, reply: Reply) -> Reply:
         return client.allowed(
             reply,
             f"{self.target} rejected a command that --append-only needs",
@@ -218,8 +218,8 @@ class _Server:
             ),
         )
 
-    def _elsewhere(self, aof_path: Path, host: NotVisible) -> TargetError:
-        again = self.commands.sturdis("doctor", "--append-only")
+    def _inaccessible_dir_error(self, aof_path: Path, host: NotVisible) -> TargetError:
+        retry_command = self.commands.sturdis("doctor", "--append-only")
         return TargetError(
             "target.files_elsewhere",
             f"cannot access the directory {aof_path.parent} of {self.target} from here",
@@ -227,10 +227,10 @@ class _Server:
             do="for a server in a container or on another machine, get the manual steps:\n"
             f"  {self.commands.sturdis('verify')}\n"
             "Or run this command on the server's machine:\n"
-            f"  {again}",
+            f"  {retry_command}",
         )
 
-    def _not_written(self, why: str) -> TargetError:
+    def _write_failed_error(self, why: str) -> TargetError:
         return TargetError(
             "target.rewrite_failed",
             f"{self.target} could not write all its data to disk",
@@ -282,26 +282,26 @@ def _keep(facts: SwitchOnFacts, commands: Commands) -> Iterator[Path]:
             backup.hardlink_to(facts.snapshot.path)
             yield backup
     except OSError as error:
-        again = commands.sturdis("doctor", "--append-only")
+        retry_command = commands.sturdis("doctor", "--append-only")
         raise DataError(
             "data.not_writable",
             f"cannot create a copy in {Path(facts.place).parent}",
             why=f"{error.strerror}. Nothing else was changed",
-            do=f"free some space there, or run this command as the server's user:\n  {again}",
+            do=f"free some space there, or run this command as the server's user:\n  {retry_command}",
         ) from error
 
 
-def _copy(old: Path) -> Path:
+def _copy(old_aof: Path) -> Path:
     """Atomically copy an AOF to an unused name in the same directory."""
-    backup = Path(free_copy(str(old)))
+    backup = Path(free_copy(str(old_aof)))
     partial = backup.with_name(f"{backup.name}.partial")
     shutil.rmtree(partial, ignore_errors=True)  # left over from a killed run
     partial.mkdir(mode=0o700)
     try:
-        for path in _parts(old):
+        for path in _parts(old_aof):
             with path.open("rb") as reader:
                 copies.copy_verified(reader, partial / path.name)
-        copies.give_to_owner(old, partial, *partial.iterdir())
+        copies.give_to_owner(old_aof, partial, *partial.iterdir())
         files.sync_folder(partial)
         partial.rename(backup)
     finally:

@@ -29,26 +29,29 @@ def follow_readers(
     """
     if isinstance(earlier, Unseen) or isinstance(latest, Unseen):
         return []
-    began = now = time.monotonic()
-    until = began + BACK_SECONDS if reopened_readers(earlier) else began
-    followed: dict[str, tuple[Client, float]] = {}  # address -> (last state, time opened)
+    started_at = now = time.monotonic()
+    deadline = started_at + BACK_SECONDS if reopened_readers(earlier) else started_at
+    tracked_readers: dict[str, tuple[Client, float]] = {}  # address -> (last state, time opened)
     reconnects: dict[str, Reconnect] = {}
     while not isinstance(latest, Unseen):
         connected = {client.address for client in latest}
-        cut: dict[tuple[str, str], list[str]] = {}
-        for address, (old, _opened) in followed.items():
-            if address not in connected and is_in_first_read(old):
-                cut.setdefault((old.name, old.host), []).append(address)
+        closed_addresses: dict[tuple[str, str], list[str]] = {}
+        for address, (previous, _opened_at) in tracked_readers.items():
+            if address not in connected and is_in_first_read(previous):
+                closed_addresses.setdefault((previous.name, previous.host), []).append(address)
         for reader in reopened_readers(latest):
-            opened = now - (reader.age or 0)
-            if reader.address not in followed and (same := cut.get((reader.name, reader.host))):
+            opened_at = now - (reader.age or 0)
+            if reader.address not in tracked_readers and (
+                candidates := closed_addresses.get((reader.name, reader.host))
+            ):
                 reconnects.setdefault(
-                    reader.address, Reconnect(reader, opened - followed.pop(same.pop())[1])
+                    reader.address,
+                    Reconnect(reader, opened_at - tracked_readers.pop(candidates.pop())[1]),
                 )
             if reader.address not in reconnects:
-                followed[reader.address] = reader, opened
-                until = now + BACK_SECONDS
-        if now >= min(until, began + POLL_SECONDS) or (reconnects and not followed):
+                tracked_readers[reader.address] = reader, opened_at
+                deadline = now + BACK_SECONDS
+        if now >= min(deadline, started_at + POLL_SECONDS) or (reconnects and not tracked_readers):
             break
         clock.sleep(LOOK_SECONDS)
         latest, now = look(), time.monotonic()
@@ -63,37 +66,38 @@ class DepartureLog:
     """Polls CLIENT LIST to detect closed named connections, a sign of crashing workers."""
 
     def __init__(self, first: Sequence[Client], look: Callable[[], Clients]) -> None:
-        self._look = look
-        self._began = time.monotonic()
+        self._list_clients = look
+        self._started_at = time.monotonic()
         self._open = {
-            client.address: (client, self._began - (client.age or 0))
+            client.address: (client, self._started_at - (client.age or 0))
             for client in first
             if client.name
         }
         self._closed: list[tuple[Client, float, float]] = []
 
     @property
-    def seconds(self) -> float:
+    def elapsed_seconds(self) -> float:
         """The time since tracking started."""
-        return time.monotonic() - self._began
+        return time.monotonic() - self._started_at
 
     def poll(self) -> None:
         """List the connections once."""
-        clients, now = self._look(), time.monotonic()
+        clients, now = self._list_clients(), time.monotonic()
         if isinstance(clients, Unseen):
             return
-        named = {client.address: client for client in clients if client.name}
-        for address in self._open.keys() - named.keys():
+        named_clients = {client.address: client for client in clients if client.name}
+        for address in self._open.keys() - named_clients.keys():
             self._closed.append((*self._open.pop(address), now))
-        for address, client in named.items():
-            earlier, opened = self._open.get(address, (client, now))
-            self._open[address] = earlier if earlier.has_fetched else client, opened
+        for address, client in named_clients.items():
+            earlier, opened_at = self._open.get(address, (client, now))
+            self._open[address] = earlier if earlier.has_fetched else client, opened_at
 
-    def departures(self) -> list[Departure]:
+    def get_disconnects(self) -> list[Departure]:
         """Return the connections that have closed so far, the earliest first."""
         now = time.monotonic()
         return [
-            Departure(client, now - opened, now - closed) for client, opened, closed in self._closed
+            Departure(client, now - opened_at, now - closed_at)
+            for client, opened_at, closed_at in self._closed
         ]
 
 
@@ -118,12 +122,12 @@ def slow_commands(link: Link, info: Mapping[str, str]) -> list[SlowCommand]:
 
 def _slow_command(entry: Reply, now: float) -> SlowCommand | None:
     match entry:
-        case (_id, at, microseconds, tuple() as words, *client) if words:
-            name, *arguments = texts(words) or ("",)
+        case (_id, timestamp, microseconds, tuple() as argv, *client) if argv:
+            name, *arguments = texts(argv) or ("",)
             if name.lower() in SCRIPTS:  # the script, the number of keys, and the keys
                 arguments = arguments[2:] if arguments[1:2] != ["0"] else []
             return SlowCommand(
-                age=max(0, now - count(at)),
+                age=max(0, now - count(timestamp)),
                 seconds=count(microseconds) / 1e6,
                 command=name.lower(),
                 key=arguments[0] if arguments else "",

@@ -45,12 +45,18 @@ def look_inside(cluster: Cluster, spec: Spec, ref: Ref, container: str) -> Conta
     """Exec into the server's container to check free disk space and outdated passwords."""
     command = ["sh", "-c", SCRIPT, "sh", metadata.DATA_FOLDER]
     try:
-        ran = streams.run_program(cluster, ref, container, command, seconds=SECONDS)
+        result = streams.run_program(cluster, ref, container, command, seconds=SECONDS)
     except ClusterError as error:
         return errors.because(error)
-    unknown = logins.unknown(cluster, spec, ref, container)
-    stale = unknown if isinstance(unknown, Unseen) else frozenset(login.key for login in unknown)
-    return ContainerFacts(_disk(ran.out.decode(errors="replace").removeprefix("disk ")), stale)
+    rejected_logins = logins.unknown(cluster, spec, ref, container)
+    stale_keys = (
+        rejected_logins
+        if isinstance(rejected_logins, Unseen)
+        else frozenset(login.key for login in rejected_logins)
+    )
+    return ContainerFacts(
+        _disk(result.out.decode(errors="replace").removeprefix("disk ")), stale_keys
+    )
 
 
 def _disk(output: str) -> Filesystem | Unseen:
@@ -89,14 +95,16 @@ def _others(node: Manifest) -> list[Manifest]:
     return [taint for taint in nodes.taints(node) if taint["key"] != nodes.OUT_OF_SERVICE]
 
 
-def _change(cluster: Cluster, name: str, wanted: Callable[[Manifest], list[Manifest]]) -> None:
+def _change(
+    cluster: Cluster, name: str, build_taints: Callable[[Manifest], list[Manifest]]
+) -> None:
     ref = Ref(NODE, name)
     for attempt in range(ATTEMPTS):
         node = cluster.get(ref) or {"metadata": {}, "spec": {}}
         # The patch replaces the whole list, so resourceVersion guards against concurrent changes.
         version = {"resourceVersion": node["metadata"].get("resourceVersion", "")}
         try:
-            cluster.patch(ref, {"metadata": version, "spec": {"taints": wanted(node)}})
+            cluster.patch(ref, {"metadata": version, "spec": {"taints": build_taints(node)}})
         except ClusterError as error:
             if error.code != "cluster.conflict" or attempt == ATTEMPTS - 1:
                 raise
@@ -156,108 +164,117 @@ class ClusterObserver:
         self.spec = spec
         self._password = password
         login = kubernetes_pod.login(cluster, spec, password)
-        self._on_node = on_node
-        self._unseen: list[Unseen] = []
-        there = self._member_on(on_node) if on_node else None
-        self._serving = there or sentinel_pods.find_serving(cluster, spec, login)
+        self._node_name = on_node
+        self._unavailable: list[Unseen] = []
+        member = self._find_member_on_node(on_node) if on_node else None
+        self._serving = member or sentinel_pods.find_serving(cluster, spec, login)
         self.place = self._serving.place
 
-    def _members(self) -> Iterator[ClusterDeployment]:
+    def _iter_members(self) -> Iterator[ClusterDeployment]:
         if metadata.is_replicated(self.spec):
             for number in metadata.pod_numbers(self.spec):
                 yield objects.place(self.spec, number)
 
-    def _member_on(self, node: str) -> sentinel_pods.Serving | None:
+    def _find_member_on_node(self, node: str) -> sentinel_pods.Serving | None:
         """Return the Sentinel deployment's member whose pod, or else volume, is on a node."""
-        for place in self._members():
-            if (self.cluster.get(place.pod) or {"spec": {}})["spec"].get("nodeName") == node:
-                return sentinel_pods.Serving(place)
-        for place in self._members():
-            attached = self._attached(_there(self._get(place.claim)))
-            if isinstance(attached, Sequence) and nodes.is_attached(attached, node):
-                return sentinel_pods.Serving(place)
+        for deployment in self._iter_members():
+            if (self.cluster.get(deployment.pod) or {"spec": {}})["spec"].get("nodeName") == node:
+                return sentinel_pods.Serving(deployment)
+        for deployment in self._iter_members():
+            attachments = self._list_attachments(_there(self._get(deployment.claim)))
+            if isinstance(attachments, Sequence) and nodes.is_attached(attachments, node):
+                return sentinel_pods.Serving(deployment)
         return None
 
-    def _stranded(self, facts: DeploymentFacts) -> Iterator[DeploymentFacts]:
+    def _inspect_stranded_pods(self, facts: DeploymentFacts) -> Iterator[DeploymentFacts]:
         """Yield facts for the other server pods that are on unresponsive nodes."""
-        for place in self._members():
-            pod = None if place.pod == self.place.pod else _there(self._get(place.pod))
-            node = self._node_of(pod)
+        for deployment in self._iter_members():
+            pod = None if deployment.pod == self.place.pod else _there(self._get(deployment.pod))
+            node = self._get_node(pod)
             if pod is not None and isinstance(node, dict) and nodes.is_silent(node):
-                claim = _there(self._get(place.claim))
+                claim = _there(self._get(deployment.claim))
                 yield replace(
                     facts,
                     state=DeploymentState(facts.state.stateful_set, pod, claim),
                     node=node,
-                    attached=self._attached(claim),
-                    answers=self._answers(pod),
+                    attached=self._list_attachments(claim),
+                    answers=self._is_reachable(pod),
                 )
 
-    def look(self, routine: Routine | None = None) -> DeploymentFacts:
+    def collect_facts(self, routine: Routine | None = None) -> DeploymentFacts:
         """Collect all facts, marking anything the user cannot read as unavailable.
 
         Raises:
             ClusterError: `cluster.no_pod`: the deployment does not exist; or the user may not read
                 the pod, or the cluster does not answer.
         """
-        self._unseen, place = [], self.place
-        pod = self.cluster.get(place.pod)
-        node = self._node_of(pod)
-        is_silent = isinstance(node, dict) and nodes.is_silent(node)
-        container, kubelet_error = place.container, ""
+        self._unavailable, deployment = [], self.place
+        pod = self.cluster.get(deployment.pod)
+        node = self._get_node(pod)
+        is_unresponsive = isinstance(node, dict) and nodes.is_silent(node)
+        container, kubelet_error = deployment.container, ""
         is_running = pod is not None and _is_running(pod, container)
-        if is_running and not is_silent:
-            kubelet_error = reachability.kubelet_error(self.cluster, place.pod, container)
-        is_lost = is_silent or bool(kubelet_error)
-        owner = self._get(Ref(STATEFUL_SET, self.spec.name, self.spec.namespace))
-        claim = self._get(place.claim)
-        if pod is None and owner is None and claim is None:
-            kubernetes_pod.find_pod(self.cluster, place)  # raises cluster.no_pod
-        is_up = is_running and not is_lost
-        server, activity = self._server(routine) if is_up else (NO_POD, NOT_SAMPLED)
-        inside = look_inside(self.cluster, self.spec, place.pod, container) if is_up else NO_POD
-        all_nodes = self._seen(NODE)
+        if is_running and not is_unresponsive:
+            kubelet_error = reachability.kubelet_error(self.cluster, deployment.pod, container)
+        is_unreachable = is_unresponsive or bool(kubelet_error)
+        stateful_set = self._get(Ref(STATEFUL_SET, self.spec.name, self.spec.namespace))
+        claim = self._get(deployment.claim)
+        if pod is None and stateful_set is None and claim is None:
+            kubernetes_pod.find_pod(self.cluster, deployment)  # raises cluster.no_pod
+        is_up = is_running and not is_unreachable
+        server, activity = self._inspect_server(routine) if is_up else (NO_POD, NOT_SAMPLED)
+        container_facts = (
+            look_inside(self.cluster, self.spec, deployment.pod, container) if is_up else NO_POD
+        )
+        all_nodes = self._list_resources(NODE)
         facts = DeploymentFacts(
-            target=f"{place.pod} in namespace {place.pod.namespace} of {self.cluster.name}",
+            target=f"{deployment.pod} in namespace {deployment.pod.namespace} of {self.cluster.name}",
             commands=self.cluster.commands,
             now=datetime.now(UTC),
-            state=self._state(_there(owner), pod, _there(claim), is_lost=is_lost),
+            state=self._read_state(
+                _there(stateful_set), pod, _there(claim), is_unreachable=is_unreachable
+            ),
             node=node,
-            is_set_seen=not isinstance(owner, Unseen),
+            is_set_seen=not isinstance(stateful_set, Unseen),
             declared=[other for other in all_nodes if nodes.is_declared(other)],
             silent_nodes=[other for other in all_nodes if nodes.is_silent(other)],
-            attached=self._attached(_there(claim)),
-            answers=self._answers(pod) if is_silent and pod is not None else False,
+            attached=self._list_attachments(_there(claim)),
+            answers=self._is_reachable(pod) if is_unresponsive and pod is not None else False,
             server=server,
             activity=activity,
-            log=self._log(pod) if is_up and pod else "",
-            inside=inside,
+            log=self._read_log(pod) if is_up and pod else "",
+            inside=container_facts,
             kubelet_error=kubelet_error,
         )
-        stranded = () if self._on_node else tuple(self._stranded(facts))
-        return replace(facts, stranded=stranded, unseen=tuple(self._unseen))
+        stranded = () if self._node_name else tuple(self._inspect_stranded_pods(facts))
+        return replace(facts, stranded=stranded, unseen=tuple(self._unavailable))
 
-    def _state(
-        self, owner: Manifest | None, pod: Manifest | None, claim: Manifest | None, *, is_lost: bool
+    def _read_state(
+        self,
+        stateful_set: Manifest | None,
+        pod: Manifest | None,
+        claim: Manifest | None,
+        *,
+        is_unreachable: bool,
     ) -> DeploymentState:
         return DeploymentState(
-            owner,
+            stateful_set,
             pod,
             claim,
-            tuple(self._seen(EVENT, self.spec.namespace)),
+            tuple(self._list_resources(EVENT, self.spec.namespace)),
             # reading logs from an unresponsive node would block until the timeout
-            {} if pod is None or is_lost else kubernetes_pod.logs(self.cluster, pod),
-            self._archiver(),
+            {} if pod is None or is_unreachable else kubernetes_pod.logs(self.cluster, pod),
+            self._find_archiver_pod(),
         )
 
-    def _archiver(self) -> Manifest | None:
+    def _find_archiver_pod(self) -> Manifest | None:
         try:
             return archiver_pod(self.cluster, self.spec) if self.spec.archive.store else None
         except ClusterError as error:
-            self._unseen.append(_refused(error))
+            self._unavailable.append(_refused(error))
             return None
 
-    def _node_of(self, pod: Manifest | None) -> Manifest | Unseen | None:
+    def _get_node(self, pod: Manifest | None) -> Manifest | Unseen | None:
         name = None if pod is None else pod["spec"].get("nodeName")
         if not name:
             return None
@@ -270,17 +287,17 @@ class ClusterObserver:
         try:
             return self.cluster.get(ref)
         except ClusterError as error:
-            self._unseen.append(_refused(error))
-            return self._unseen[-1]
+            self._unavailable.append(_refused(error))
+            return self._unavailable[-1]
 
-    def _seen(self, kind: Kind, namespace: str | None = None) -> list[Manifest]:
+    def _list_resources(self, kind: Kind, namespace: str | None = None) -> list[Manifest]:
         try:
             return self.cluster.list(kind, namespace)
         except ClusterError as error:
-            self._unseen.append(_refused(error))
+            self._unavailable.append(_refused(error))
             return []
 
-    def _attached(self, claim: Manifest | None) -> Sequence[Manifest] | Unseen:
+    def _list_attachments(self, claim: Manifest | None) -> Sequence[Manifest] | Unseen:
         volume = ((claim or {}).get("spec") or {}).get("volumeName")
         try:
             attachments = self.cluster.list(VOLUME_ATTACHMENT)
@@ -288,10 +305,12 @@ class ClusterObserver:
             return _refused(error)
         return [attachment for attachment in attachments if _volume_of(attachment) == volume]
 
-    def _answers(self, pod: Manifest) -> bool | Unseen:
-        return reachability.answers(self.cluster, self.spec, pod, may_start_pod=bool(self._on_node))
+    def _is_reachable(self, pod: Manifest) -> bool | Unseen:
+        return reachability.answers(
+            self.cluster, self.spec, pod, may_start_pod=bool(self._node_name)
+        )
 
-    def _server(
+    def _inspect_server(
         self, routine: Routine | None
     ) -> tuple[ServerFacts | Unseen, ServerActivity | Unseen]:
         try:
@@ -304,12 +323,12 @@ class ClusterObserver:
                 known=routine.known if routine else None,
             ) as target:
                 facts = target.observe()
-                is_unseen = isinstance(facts.info, Unseen)
-                return facts, NOT_SAMPLED if is_unseen else _watched(target, routine)
+                is_unavailable = isinstance(facts.info, Unseen)
+                return facts, NOT_SAMPLED if is_unavailable else _watched(target, routine)
         except ClusterError as error:
             return _refused(error), NOT_SAMPLED
 
-    def _log(self, pod: Manifest) -> str:
+    def _read_log(self, pod: Manifest) -> str:
         return kubernetes_pod.log(
             self.cluster, pod, self.place.container, lines=kubernetes_pod.LAST_LINES
         )
@@ -344,7 +363,7 @@ def _refused(error: ClusterError) -> Unseen:
 def _watched(target: ClusterTarget, routine: Routine | None) -> ServerActivity | Unseen:
     """Sample the server through the forwarded port."""
     try:
-        with target.explained():
+        with target.translate_errors():
             return observe_server.watch_server(target.address, routine=routine)
     except (ClusterError, TargetError, AccessError) as error:
         return errors.because(error)

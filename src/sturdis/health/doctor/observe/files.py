@@ -91,16 +91,20 @@ def look_into(folder: Path) -> DataFiles | NotVisible | Unseen:
 
 def _look_into(folder: Path, contents: FolderSurvey) -> DataFiles | NotVisible | Unseen:
     is_live = contents.server is not None or data_folder.is_held(folder / data_folder.LOCK)
-    manifests = [item.name for item in contents.data if item.is_led]
-    parts = [name for name in aof_guard.names_in(folder / AOF_FOLDER) if name[:5] != "temp-"]
-    if forms.USUAL in manifests or (parts and not manifests):
+    manifests = [item.name for item in contents.data if item.is_multi_part]
+    part_names = [name for name in aof_guard.names_in(folder / AOF_FOLDER) if name[:5] != "temp-"]
+    if forms.USUAL in manifests or (part_names and not manifests):
         files = look(folder, is_live=is_live)
-        newer = "" if is_live else forms.newer_beside(contents)
+        newer_file_note = "" if is_live else forms.newer_beside(contents)
         if isinstance(files, DataFiles) and not is_live:
-            notes = filter(None, (newer, _damaged_beside(folder / guard.SNAPSHOT)))
+            notes = filter(None, (newer_file_note, _damaged_beside(folder / guard.SNAPSHOT)))
             return replace(files, notes=(*files.notes, *notes))
         return files
-    if contents.newest and not contents.newest.is_led and guard.MANIFEST not in contents.names:
+    if (
+        contents.newest
+        and not contents.newest.is_multi_part
+        and guard.MANIFEST not in contents.names
+    ):
         return _look_at_other_form(folder, contents, contents.newest, is_live=is_live)
     names = {name for name in contents.names if not is_of_the_system(name)}
     return Unseen(data.no_data_folder(str(folder.absolute()), names, manifests))
@@ -122,15 +126,15 @@ def _damaged_beside(snapshot: Path) -> str:
 def _look_at_other_form(
     folder: Path, contents: FolderSurvey, newest: StoredData, *, is_live: bool
 ) -> DataFiles:
-    reading = _Reading(time.monotonic() + SECONDS)
-    _read_base(folder / newest.name, reading, is_live=is_live, is_last=True)
+    state = _Reading(time.monotonic() + SECONDS)
+    _read_base(folder / newest.name, state, is_live=is_live, is_last=True)
     command = forms.conversion(str(folder), newest)
     note = data.other_form(
         newest.name, "" if is_live else f"{forms.look_first(contents)}\n  {command}"
     )
     return DataFiles(
-        str(folder), is_live, tuple(reading.problems), reading.torn, reading.unread,
-        wrong_bytes=reading.wrong_bytes, conversion=command, notes=(*reading.notes, note),
+        str(folder), is_live, tuple(state.problems), state.torn, state.unread,
+        wrong_bytes=state.wrong_bytes, conversion=command, notes=(*state.notes, note),
     )  # fmt: skip
 
 
@@ -159,58 +163,60 @@ def look(
     return Unseen(f"AOF rewrites kept replacing the files in {folder} while they were being read")
 
 
-def _look(folder: Path, parts: Path, *, is_live: bool, seconds: float) -> DataFiles:
-    reading = _Reading(time.monotonic() + seconds)
-    stale = [(item, item.stat()) for item in _stale(folder, parts)] if not is_live else _old(parts)
-    shown = tuple(str(path) for path, _stat in stale)
+def _look(folder: Path, aof_dir: Path, *, is_live: bool, seconds: float) -> DataFiles:
+    state = _Reading(time.monotonic() + seconds)
+    stale = (
+        [(item, item.stat()) for item in _stale(folder, aof_dir)] if not is_live else _old(aof_dir)
+    )
+    stale_paths = tuple(str(path) for path, _stat in stale)
     size = sum(stat.st_size for _path, stat in stale)
-    before = _manifest_text(parts)
+    before = _manifest_text(aof_dir)
     try:
-        manifest = aof_guard.read_manifest(folder, parts)
+        manifest = aof_guard.read_manifest(folder, aof_dir)
     except DataError as error:
-        if is_live and _manifest_text(parts) != before:
+        if is_live and _manifest_text(aof_dir) != before:
             raise _MovedError from error
         problem = LoadRefusal(error.code, error.what, error.why)
-        return DataFiles(str(folder), is_live, (problem,), stale=shown, stale_bytes=size)
+        return DataFiles(str(folder), is_live, (problem,), stale=stale_paths, stale_bytes=size)
     if manifest is not None:
-        _read(parts, manifest, reading, is_live=is_live)
-        if is_live and aof_guard.read_manifest(folder, parts) != manifest:
+        _read(aof_dir, manifest, state, is_live=is_live)
+        if is_live and aof_guard.read_manifest(folder, aof_dir) != manifest:
             raise _MovedError
-    problems = tuple(reading.problems)
+    problems = tuple(state.problems)
     return DataFiles(
-        str(folder), is_live, problems, reading.torn, reading.unread, shown, size,
-        wrong_bytes=reading.wrong_bytes, notes=reading.notes,
+        str(folder), is_live, problems, state.torn, state.unread, stale_paths, size,
+        wrong_bytes=state.wrong_bytes, notes=state.notes,
     )  # fmt: skip
 
 
-def _manifest_text(parts: Path) -> bytes:
-    path = parts / guard.MANIFEST
+def _manifest_text(aof_dir: Path) -> bytes:
+    path = aof_dir / guard.MANIFEST
     return files.read_small(path) if path.exists() else b""
 
 
-def _read(parts: Path, manifest: Manifest, reading: _Reading, *, is_live: bool) -> None:
+def _read(aof_dir: Path, manifest: Manifest, state: _Reading, *, is_live: bool) -> None:
     """Read all files that the server would load at startup."""
     if manifest.base is not None:
-        path = parts / os.fsdecode(manifest.base.name)
-        _read_base(path, reading, is_live=is_live, is_last=not manifest.increments)
-    reading.notes.append(data.FRAMES_READ)
+        path = aof_dir / os.fsdecode(manifest.base.name)
+        _read_base(path, state, is_live=is_live, is_last=not manifest.increments)
+    state.notes.append(data.FRAMES_READ)
     for entry in manifest.increments:
         is_last = entry is manifest.increments[-1]
-        path = parts / os.fsdecode(entry.name)
-        scan = _scan(path, reading)
+        path = aof_dir / os.fsdecode(entry.name)
+        scan = _scan(path, state)
         if is_live and is_last and scan is not None and scan.tail is Tail.CORRUPT:
             clock.sleep(AGAIN_SECONDS)
-            again = _scan(path, reading)
-            if again is None or again.safe_end > scan.safe_end:
+            rescan = _scan(path, state)
+            if rescan is None or rescan.safe_end > scan.safe_end:
                 continue  # a partially written value that happened to look like commands
-        _judge(path, scan, reading, is_live=is_live, is_last=is_last)
+        _judge(path, scan, state, is_live=is_live, is_last=is_last)
 
 
-def _read_base(path: Path, reading: _Reading, *, is_live: bool, is_last: bool) -> None:
+def _read_base(path: Path, state: _Reading, *, is_live: bool, is_last: bool) -> None:
     """Check a base file: the checksum of its RDB part, if any, and then its commands."""
     size = path.stat().st_size
-    if size > (reading.until - time.monotonic()) * BYTES_PER_SECOND:
-        reading.unread += size
+    if size > (state.until - time.monotonic()) * BYTES_PER_SECOND:
+        state.unread += size
         return
     start = 0
     with path.open("rb") as file:
@@ -218,65 +224,63 @@ def _read_base(path: Path, reading: _Reading, *, is_live: bool, is_last: bool) -
     if is_rdb:
         verdict = aof_guard.verify_rdb(path)
         if not verdict.intact:
-            reading.add(guard.lost_base(str(path), verdict.problem))
+            state.add(guard.lost_base(str(path), verdict.problem))
             return
         start = verdict.end
-        reading.notes.extend(_base_notes(path, verdict, reading))
+        state.notes.extend(_base_notes(path, verdict, state))
     elif path.suffix == ".rdb":
-        reading.add(guard.lost_base(str(path)))
+        state.add(guard.lost_base(str(path)))
         return
-    _judge(path, _scan(path, reading, start), reading, is_live=is_live, is_last=is_last)
+    _judge(path, _scan(path, state, start), state, is_live=is_live, is_last=is_last)
 
 
-def _base_notes(path: Path, verdict: "Verdict", reading: _Reading) -> Iterator[str]:
+def _base_notes(path: Path, verdict: "Verdict", state: _Reading) -> Iterator[str]:
     """Yield notes on how thoroughly an apparently intact RDB was checked."""
     if verdict.checksum is verdict.checksum.RIGHT:
         yield data.BASE_READ
     elif not verdict.unchecked:
         yield data.BASE_WITHOUT_CHECKSUM
-    has_time = verdict.end < (reading.until - time.monotonic()) * RECORD_BYTES_PER_SECOND
+    has_time = verdict.end < (state.until - time.monotonic()) * RECORD_BYTES_PER_SECOND
     if (verdict.unchecked or has_time) and (why := aof_guard.find_unreadable(path, verdict)):
         yield f"{path} was written by a newer version, so its records were not checked: {why}"
     elif verdict.unchecked:
         yield f"{path} has no checksum, and was not checked after {verdict.unchecked}"
 
 
-def _judge(
-    path: Path, scan: Scan | None, reading: _Reading, *, is_live: bool, is_last: bool
-) -> None:
+def _judge(path: Path, scan: Scan | None, state: _Reading, *, is_live: bool, is_last: bool) -> None:
     if scan is None or not is_damage(scan, is_live=is_live, is_last=is_last):
         return
     try:
         cut = aof_guard.decide_cut(path, scan, last=is_last)
     except DataError as error:
-        reading.add(error)
+        state.add(error)
         return
     if cut is None:
         return
     size = counted(cut.size, "byte")
     description = f"{size} after offset {cut.offset} of {path}: {cut.tail.value}"
     if is_live:  # zero bytes cannot come from an in-progress write
-        reading.problems.append(
+        state.problems.append(
             LoadRefusal(
                 "data.corrupt", description, "the server is appending new writes after these bytes"
             )
         )
     else:
-        reading.torn = description
+        state.torn = description
 
 
-def _scan(path: Path, reading: _Reading, start: int = 0) -> Scan | None:
+def _scan(path: Path, state: _Reading, start: int = 0) -> Scan | None:
     """Parse a file as Redis would, and record a corrupt byte that Redis would skip."""
-    scan = _scan_once(path, reading, start, strict=True)
+    scan = _scan_once(path, state, start, strict=True)
     if scan is None or scan.tail is not Tail.CORRUPT:
         return scan
-    as_read = _scan_once(path, reading, start, strict=False)
-    if as_read is None or as_read.fault > scan.fault:
-        reading.wrong_bytes.append(f"offset {scan.fault} of {path}")
-    return as_read
+    lenient_scan = _scan_once(path, state, start, strict=False)
+    if lenient_scan is None or lenient_scan.fault > scan.fault:
+        state.wrong_bytes.append(f"offset {scan.fault} of {path}")
+    return lenient_scan
 
 
-def _scan_once(path: Path, reading: _Reading, start: int, *, strict: bool) -> Scan | None:
+def _scan_once(path: Path, state: _Reading, start: int, *, strict: bool) -> Scan | None:
     """Read a file from `start` up to the size that it has now.
 
     Return None if time ran out before the end and no corruption was found.
@@ -284,41 +288,41 @@ def _scan_once(path: Path, reading: _Reading, start: int, *, strict: bool) -> Sc
     with path.open("rb", buffering=0) as file:
         file.seek(start)
         size = os.fstat(file.fileno()).st_size - start
-        read = 0
+        bytes_read = 0
 
         def chunks() -> Iterator[bytes]:
-            nonlocal read
-            while read < size and time.monotonic() < reading.until:
-                chunk = file.read(min(aof_guard.CHUNK, size - read))
+            nonlocal bytes_read
+            while bytes_read < size and time.monotonic() < state.until:
+                chunk = file.read(min(aof_guard.CHUNK, size - bytes_read))
                 if not chunk:
                     return
-                read += len(chunk)
+                bytes_read += len(chunk)
                 yield chunk
 
         scan = scans.scan(chunks(), strict=strict).behind(start)
-    if read < size:
-        reading.unread += size - read
+    if bytes_read < size:
+        state.unread += size - bytes_read
         return scan if scan.tail is Tail.CORRUPT else None
     return scan
 
 
-def _stale(folder: Path, parts: Path) -> list[Path]:
+def _stale(folder: Path, aof_dir: Path) -> list[Path]:
     return [
-        item / name for item in (folder, parts) for name in guard.stale(aof_guard.names_in(item))
+        item / name for item in (folder, aof_dir) for name in guard.stale(aof_guard.names_in(item))
     ]
 
 
-def _old(parts: Path) -> list[tuple[Path, os.stat_result]]:
+def _old(aof_dir: Path) -> list[tuple[Path, os.stat_result]]:
     """Return temporary files of a running server that it no longer writes to.
 
     A running rewrite's file is named after its pid and modified constantly. Both are checked,
     because a server in a container has a different pid on the host.
     """
     stale = []
-    recent = time.time() - STALE_SECONDS
-    for path in _stale(parts.parent, parts):
+    cutoff = time.time() - STALE_SECONDS
+    for path in _stale(aof_dir.parent, aof_dir):
         stat = path.stat()
         pid = path.stem.rpartition("-")[2]
-        if stat.st_mtime < recent and not (pid.isdecimal() and Path("/proc", pid).exists()):
+        if stat.st_mtime < cutoff and not (pid.isdecimal() and Path("/proc", pid).exists()):
             stale.append((path, stat))
     return stale

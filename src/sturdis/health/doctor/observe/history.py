@@ -89,19 +89,21 @@ def read(
         RefusedError: The user may not run a command.
     """
     histories: dict[Queue, History] = {}
-    events = min(MOST_EVENTS, max(FEWEST_EVENTS, ALL_EVENTS // max(1, len(found))))
-    jobs = min(JOBS, max(FEWEST_JOBS, ALL_JOBS // max(1, len(found))))
-    end = time.monotonic() + SECONDS
+    max_events = min(MOST_EVENTS, max(FEWEST_EVENTS, ALL_EVENTS // max(1, len(found))))
+    max_jobs = min(JOBS, max(FEWEST_JOBS, ALL_JOBS // max(1, len(found))))
+    deadline = time.monotonic() + SECONDS
     for start in range(0, len(found), AT_ONCE):
-        if time.monotonic() >= end:
+        if time.monotonic() >= deadline:
             break
         batch = found[start : start + AT_ONCE]
         try:
-            histories.update(_read_some(link, batch, events, jobs, repeats=repeats))
+            histories.update(_read_some(link, batch, max_events, max_jobs, repeats=repeats))
         except NoRoomError:  # one large job must not hide the other queues
             for snapshot in batch:
                 with suppress(NoRoomError):
-                    histories.update(_read_some(link, [snapshot], events, jobs, repeats=repeats))
+                    histories.update(
+                        _read_some(link, [snapshot], max_events, max_jobs, repeats=repeats)
+                    )
     return histories
 
 
@@ -127,46 +129,50 @@ def seconds_left(reply: Reply) -> float | None:
 
 
 def _read_some(
-    link: Link, snapshots: Sequence[QueueSnapshot], events: int, most_jobs: int, *, repeats: bool
+    link: Link, snapshots: Sequence[QueueSnapshot], max_events: int, max_jobs: int, *, repeats: bool
 ) -> Iterator[tuple[Queue, History]]:
     names = [snapshot.queue for snapshot in snapshots]
-    latest = dict(zip(names, newest(link, names, events), strict=True))
-    snapshots = [snapshot for snapshot in snapshots if latest[snapshot.queue] is not None]
-    asked = [_commands(snapshot.queue, most_jobs) for snapshot in snapshots]
-    answers = ask_each(link, (tuple(commands.values()) for commands in asked))
-    replies = [dict(zip(*pair, strict=True)) for pair in zip(asked, answers, strict=True)]
+    latest_events = dict(zip(names, newest(link, names, max_events), strict=True))
+    snapshots = [snapshot for snapshot in snapshots if latest_events[snapshot.queue] is not None]
+    command_maps = [_commands(snapshot.queue, max_jobs) for snapshot in snapshots]
+    raw_replies = ask_each(link, (tuple(commands.values()) for commands in command_maps))
+    replies = [
+        dict(zip(*pair, strict=True)) for pair in zip(command_maps, raw_replies, strict=True)
+    ]
     now_ms = server_ms(link)
-    bare = []
+    base_histories = []
     for snapshot, reply in zip(snapshots, replies, strict=True):
-        history = _without_jobs(reply, latest.pop(snapshot.queue) or (), now_ms)
+        history = _without_jobs(reply, latest_events.pop(snapshot.queue) or (), now_ms)
         if repeats and snapshot.waiting and snapshot.events > len(history.events):
             history = replace(history, events_added=extent(link, snapshot.queue).added)
-        bare.append(history)
-    ids = [_job_ids(reply, snapshot) for reply, snapshot in zip(replies, bare, strict=True)]
-    distinct = [tuple(dict.fromkeys(chain(*states.values()))) for states in ids]
+        base_histories.append(history)
+    ids = [
+        _job_ids(reply, snapshot) for reply, snapshot in zip(replies, base_histories, strict=True)
+    ]
+    unique_ids = [tuple(dict.fromkeys(chain(*states.values()))) for states in ids]
     hashes = ask_each(
         link,
         (
             _job_commands(snapshot.queue, job)
-            for snapshot, jobs in zip(snapshots, distinct, strict=True)
+            for snapshot, jobs in zip(snapshots, unique_ids, strict=True)
             for job in jobs
         ),
     )
     remaining = iter(hashes)
     for snapshot, reply, history, states, jobs in zip(
-        snapshots, replies, bare, ids, distinct, strict=True
+        snapshots, replies, base_histories, ids, unique_ids, strict=True
     ):
-        due = _due(reply, now_ms)
-        records = {job: _job(job, next(remaining), now_ms, due.get(job)) for job in jobs}
+        due_times = _due(reply, now_ms)
+        records = {job: _job(job, next(remaining), now_ms, due_times.get(job)) for job in jobs}
         for job, score in lists.scores(reply["failed"]).items():
             if (failed := records.get(text(job))) and failed.finished is None:
                 age = _age(lists.finished_on(score), now_ms)
                 records[failed.id] = replace(failed, finished=age)
-        kept = {
+        jobs_by_state = {
             state: tuple(record for job in members if (record := records[job]))
             for state, members in states.items()
         }
-        yield snapshot.queue, replace(history, **kept)
+        yield snapshot.queue, replace(history, **jobs_by_state)
 
 
 def _commands(queue: Queue, jobs: int) -> dict[str, Command]:
@@ -193,12 +199,12 @@ def _commands(queue: Queue, jobs: int) -> dict[str, Command]:
 def _without_jobs(
     reply: Mapping[str, Reply], latest: Sequence[bullmq_events.Event], now_ms: int
 ) -> History:
-    concurrency, most, duration = (*map(count, array(reply["meta"])), 0, 0, 0)[:3]
+    concurrency, max_jobs, duration = (*map(count, array(reply["meta"])), 0, 0, 0)[:3]
     return History(
         events=tuple(_event(entry, now_ms) for entry in reversed(latest)),
         limits=Limits(
             concurrency,
-            (most, duration / 1000) if most and duration else None,
+            (max_jobs, duration / 1000) if max_jobs and duration else None,
             used=count(reply["limiter"]),
             deferred=count(reply["deferred"]),
             maxed_groups=count(reply["maxed"]),
@@ -228,7 +234,7 @@ def _event(entry: bullmq_events.Event, now_ms: int) -> Event:
 
 def _job_ids(reply: Mapping[str, Reply], history: History) -> dict[str, Sequence[str]]:
     """Return the IDs of the jobs to read, keyed by `History` field name."""
-    duplicated = dict.fromkeys(event.job for event in reversed(history.of_kind("duplicated")))
+    duplicated = dict.fromkeys(event.job for event in reversed(history.filter_events("duplicated")))
     states: dict[str, Sequence[str]] = {
         "active": texts(reply["active"])[::-1],
         "waiting": texts(reply["waiting"])[::-1],
@@ -267,7 +273,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
     fields = {name: value or b"" for name, value in zip(FIELDS, array(values), strict=False)}
     if len(fields) < len(FIELDS) or not fields["timestamp"]:
         return None
-    options, left = _options(fields["opts"]), seconds_left(expiry)
+    options, ttl = _options(fields["opts"]), seconds_left(expiry)
     error = text(fields["failedReason"])
     return Job(
         job,
@@ -281,7 +287,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
         stalls=count(fields["stc"]) or count(fields["stalledCounter"]),
         error=_shared(error_line(error)),
         lock=seconds_left(lock),
-        expiry=None if left == math.inf else left,
+        expiry=None if ttl == math.inf else ttl,
         has_custom_id=options.job_id is not None and not is_scheduled(job),
         is_kept=options.remove_on_complete is not True,
         may_retry=options.attempts not in (None, 0, 1),
@@ -309,8 +315,8 @@ def _options(field: Reply) -> _Options:
 
 def _removes_at_once(option: object) -> bool:
     """Return whether a value of `removeOnFail` keeps no job: true, or a count of 0."""
-    kept = option.get("count") if isinstance(option, dict) else option
-    return kept is True or (kept == 0 and kept is not False)
+    keep_count = option.get("count") if isinstance(option, dict) else option
+    return keep_count is True or (keep_count == 0 and keep_count is not False)
 
 
 def _custom_backoff(option: object) -> str:

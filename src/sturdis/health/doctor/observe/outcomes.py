@@ -51,26 +51,28 @@ class Listener(AbstractContextManager["Listener"]):
         self._subscription: Subscription | None = None
         self._queues: list[Queue] = []
         # Pub/sub channels are shared across databases, so skip queue names that are not unique.
-        uses = Counter(snapshot.queue.base for snapshot in snapshots)
-        of_bull = [
+        name_counts = Counter(snapshot.queue.base for snapshot in snapshots)
+        bull_queues = [
             snapshot
             for snapshot in snapshots
-            if snapshot.is_of_bull and snapshot.counter and uses[snapshot.queue.base] == 1
+            if snapshot.is_bull and snapshot.counter and name_counts[snapshot.queue.base] == 1
         ]
-        of_bull.sort(key=lambda snapshot: (snapshot.counts.get("failed", 0) > 0, -snapshot.counter))
-        if of_bull and may_subscribe(link):
+        bull_queues.sort(
+            key=lambda snapshot: (snapshot.counts.get("failed", 0) > 0, -snapshot.counter)
+        )
+        if bull_queues and may_subscribe(link):
             with suppress(AccessError, RefusedError, TargetError):
                 self._subscription = Subscription(Link(link.address, life_seconds=LINK_SECONDS))
-                for snapshot in of_bull[:MAX_SUBSCRIPTIONS]:
+                for snapshot in bull_queues[:MAX_SUBSCRIPTIONS]:
                     self._subscription.add(snapshot.queue)
                     self._queues.append(snapshot.queue)
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
 
     def __exit__(self, *_error: object) -> None:
         if self._subscription:
             self._subscription.link.close()
 
-    def published(self) -> dict[Queue, Published]:
+    def collect_outcomes(self) -> dict[Queue, Published]:
         """Return the completions and failures received so far, for each subscribed queue."""
         if not (self._subscription and self._queues):
             return {}
@@ -85,7 +87,7 @@ class Listener(AbstractContextManager["Listener"]):
                     failures[queue].append(failed_job(text(event.job or b""), 0, error))
         except TargetError:
             return {}
-        seconds = time.monotonic() - self._began
+        seconds = time.monotonic() - self._started_at
         return {queue: Published(seconds, completed[queue], failures[queue]) for queue in failures}
 
 
@@ -93,25 +95,29 @@ def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSam
     """Add failures and duplicate jobs to the queue samples, within the time limits."""
     by_queue = {sample.queue: sample for sample in samples}
     now_ms = observe_history.server_ms(link)
-    failing = [sample for sample in samples if sample.failed_jobs or _has_unread_failures(sample)]
-    failing.sort(key=lambda sample: -sample.failed_jobs)
-    keeping = sum(sample.failed_jobs > 0 for sample in samples)
-    limit = max(MIN_FAILED_JOBS, ALL_FAILED_JOBS // max(1, keeping))
+    failing_samples = [
+        sample for sample in samples if sample.failed_jobs or _has_unread_failures(sample)
+    ]
+    failing_samples.sort(key=lambda sample: -sample.failed_jobs)
+    queues_with_failures = sum(sample.failed_jobs > 0 for sample in samples)
+    limit = max(MIN_FAILED_JOBS, ALL_FAILED_JOBS // max(1, queues_with_failures))
     limit = providers.sample_size(link.address, min(failed.MAX_JOBS, limit))
-    end = time.monotonic() + FAILURE_SECONDS
-    for sample in takewhile(lambda _sample: time.monotonic() < end, failing):
+    deadline = time.monotonic() + FAILURE_SECONDS
+    for sample in takewhile(lambda _sample: time.monotonic() < deadline, failing_samples):
         with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
-            by_queue[sample.queue] = _with_failures(link, sample, limit, now_ms, end)
-    used = [sample for sample in by_queue.values() if sum(sample.after.counts.values()) > 1]
-    limit = max(MIN_COMPARED_JOBS, ALL_COMPARED_JOBS // max(1, len(used)))
+            by_queue[sample.queue] = _with_failures(link, sample, limit, now_ms, deadline)
+    nonempty_samples = [
+        sample for sample in by_queue.values() if sum(sample.after.counts.values()) > 1
+    ]
+    limit = max(MIN_COMPARED_JOBS, ALL_COMPARED_JOBS // max(1, len(nonempty_samples)))
     limit = providers.sample_size(link.address, min(MAX_COMPARED_JOBS, limit))
-    end = time.monotonic() + TWIN_SECONDS
-    for sample in takewhile(lambda _sample: time.monotonic() < end, used):
+    deadline = time.monotonic() + TWIN_SECONDS
+    for sample in takewhile(lambda _sample: time.monotonic() < deadline, nonempty_samples):
         with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
-            adds = _adds(link, sample.queue, limit, end)
+            adds = _adds(link, sample.queue, limit, deadline)
             by_queue[sample.queue] = replace(sample, twins=twins.among(adds))
-    end = time.monotonic() + TWIN_SECONDS
-    for sample in takewhile(lambda _sample: time.monotonic() < end, [*by_queue.values()]):
+    deadline = time.monotonic() + TWIN_SECONDS
+    for sample in takewhile(lambda _sample: time.monotonic() < deadline, [*by_queue.values()]):
         with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
             by_queue[sample.queue] = with_vitals(link, sample)
             by_queue[sample.queue] = _with_stall_evidence(link, by_queue[sample.queue])
@@ -126,8 +132,8 @@ def with_vitals(link: Link, sample: QueueSamples) -> QueueSamples:
     states = (history.active, history.waiting, history.delayed, history.completed, history.failed)
     fields = [(field, job.id) for state in states for job in state[:1] for field in GROWING_FIELDS]
     sizes = ask(link, [("HSTRLEN", queue.key(job), field) for field, job in fields])
-    measured = ((count(size), *field) for size, field in zip(sizes, fields, strict=True))
-    sample = replace(sample, largest=max(measured, default=None))
+    field_sizes = ((count(size), *field) for size, field in zip(sizes, fields, strict=True))
+    sample = replace(sample, largest=max(field_sizes, default=None))
     if not any(job.is_scheduled for job in history.pending):
         return sample
     (members,) = ask(link, [("ZRANGE", queue.key("repeat"), 0, SCHEDULERS - 1)])
@@ -144,7 +150,7 @@ def _with_stall_evidence(link: Link, sample: QueueSamples) -> QueueSamples:
     if len(history.active) >= FEW:
         tokens = ask(link, [("GET", queue.key(f"{job.id}:lock")) for job in history.active])
         active = [
-            replace(job, holder=_holder(text(token or b""), is_of_bull=sample.after.is_of_bull))
+            replace(job, holder=_holder(text(token or b""), is_of_bull=sample.after.is_bull))
             for job, token in zip(history.active, tokens, strict=True)
         ]
         history = replace(history, active=active)
@@ -177,25 +183,31 @@ def _has_unread_failures(sample: QueueSamples) -> bool:
 
 
 def _with_failures(
-    link: Link, sample: QueueSamples, limit: int, now_ms: int, end: float
+    link: Link, sample: QueueSamples, limit: int, now_ms: int, deadline: float
 ) -> QueueSamples:
     if sample.failed_jobs:
         jobs = failed.newest(link, sample.queue, limit, now_ms)
-        in_time = takewhile(lambda _job: time.monotonic() < end, jobs)
-        sample = replace(sample, failed_groups=grouped(chain(islice(jobs, failed.PAGE), in_time)))
+        remaining_jobs = takewhile(lambda _job: time.monotonic() < deadline, jobs)
+        sample = replace(
+            sample, failed_groups=grouped(chain(islice(jobs, failed.PAGE), remaining_jobs))
+        )
     if _has_unread_failures(sample):
         events = observe_history.all_events(link, sample.after, now_ms)
         sample = replace(sample, failed_in_events=History(events).failures)
     return sample
 
 
-def _adds(link: Link, queue: Queue, limit: int, end: float) -> Iterator[twins.Add]:
+def _adds(link: Link, queue: Queue, limit: int, deadline: float) -> Iterator[twins.Add]:
     """Yield the newest jobs in each state until the monotonic deadline passes."""
-    listed = [("LRANGE", queue.key(part), 0, limit - 1) for part in ("wait", "paused", "active")]
+    list_commands = [
+        ("LRANGE", queue.key(part), 0, limit - 1) for part in ("wait", "paused", "active")
+    ]
     parts = ("completed", "delayed", "prioritized", "failed")
-    scored = [("ZREVRANGE", queue.key(part), 0, limit - 1) for part in parts]
-    ids = dict.fromkeys(job for reply in ask(link, [*listed, *scored]) for job in strings(reply))
+    zset_commands = [("ZREVRANGE", queue.key(part), 0, limit - 1) for part in parts]
+    ids = dict.fromkeys(
+        job for reply in ask(link, [*list_commands, *zset_commands]) for job in strings(reply)
+    )
     for jobs in reader.read_fields(link, queue, list(ids), twins.FIELDS):
         yield from filter(None, (twins.add_of(job.id, job.fields) for job in jobs))
-        if time.monotonic() >= end:
+        if time.monotonic() >= deadline:
             return

@@ -138,8 +138,8 @@ def check_sample(
 
     If `names` is given, only those queues are checked and the last memory measurement is reused.
     """
-    known = routine.known.on(link) if routine and routine.known else None
-    shares = known.shares if known else ()
+    cache = routine.known.get_node_cache(link) if routine and routine.known else None
+    shares = cache.shares if cache else ()
     if names is not None and not names:
         return KeyCheck(gaps=["no keys were checked"]), shares
     is_measured = names is None and can_measure(link)
@@ -156,13 +156,13 @@ def check_sample(
             link, budget, [*(names or ())], found=found, one_node=True, measure=is_measured
         )
     except (RefusedError, OutputError) as error:
-        unseen = Unseen(error.what if isinstance(error, OutputError) else str(error))
-        return unseen, unseen
+        unavailable = Unseen(error.what if isinstance(error, OutputError) else str(error))
+        return unavailable, unavailable
     gaps = [gap for gap in report.gaps if gap not in found.coverage.gaps]
     if names is None:
         shares = report.shares if is_measured else Unseen("MEMORY USAGE is refused")
-    if known:
-        known.shares = shares
+    if cache:
+        cache.shares = shares
     return KeyCheck(report.problems, gaps, report.examined), shares
 
 
@@ -179,9 +179,11 @@ def left_out(
     )
     parts = [] if coverage.is_complete else [f"there may be more queues: {coverage}"]
     samples = [sample for sample in samples if sample.is_examined]
-    if unsampled := sum(sampled.before.active is None for sampled in samples):
-        sampled = len(samples) - unsampled
-        parts.append(f"jobs were sampled only in the {sampled} busiest of {len(samples)} queues")
+    if unsampled := sum(sample.before.active is None for sample in samples):
+        sampled_count = len(samples) - unsampled
+        parts.append(
+            f"jobs were sampled only in the {sampled_count} busiest of {len(samples)} queues"
+        )
     elif unread := [
         sample.name for sample in samples if sample.history is None and _is_used(sample.after)
     ]:
@@ -206,13 +208,13 @@ def watch_some(
     """
     if names is None:
         return watch_queues(link, found.databases, wait, repeats=repeats)
-    narrowed = (
+    filtered_databases = (
         replace(
             database, queues=tuple(sample for sample in database.queues if sample.queue in names)
         )
         for database in found.databases
     )
-    databases = [database for database in narrowed if database.queues]
+    databases = [database for database in filtered_databases if database.queues]
     examined = watch_queues(link, databases, wait, repeats=repeats) if databases else ()
     others = (QueueSample(**asdict(sample)) for sample in found.queues if sample.queue not in names)
     return *examined, *(QueueSamples(sample, sample, is_examined=False) for sample in others)
@@ -226,33 +228,35 @@ def watch_queues(
     A queue that has only just stopped or begun to grow is sampled a few more times, to rule out a
     worker's restart or a burst: docs/decisions/checks.md#restarts-and-bursts.
     """
-    end = time.monotonic() + LATER_SECONDS
-    watches = [(database.db, _watch(link, database, repeats=repeats)) for database in databases]
+    deadline = time.monotonic() + LATER_SECONDS
+    samplers = [(database.db, _watch(link, database, repeats=repeats)) for database in databases]
 
     def sample() -> Iterator[QueueSamples]:
-        for db, watch in watches:
+        for db, sampler in samplers:
             with keyspace.selected(link, db):
-                yield from next(watch)
+                yield from next(sampler)
 
-    def settled() -> tuple[QueueSamples, ...]:
+    def sample_until_stable() -> tuple[QueueSamples, ...]:
         tuple(sample())
         wait()
         samples = tuple(sample())
-        for _later in range(LATER_SAMPLES):
-            if time.monotonic() > end or not any(sampled.may_settle for sampled in samples):
+        for _attempt in range(LATER_SAMPLES):
+            if time.monotonic() > deadline or not any(
+                pair.needs_another_sample for pair in samples
+            ):
                 break
             wait()
             samples = tuple(sample())
         return samples
 
     if repeats:
-        return settled()
+        return sample_until_stable()
     with Listener(
         link, [snapshot for database in databases for snapshot in database.queues]
     ) as listener:
-        samples, published = settled(), listener.published()
+        samples, published = sample_until_stable(), listener.collect_outcomes()
     return with_outcomes(
-        link, [replace(sampled, published=published.get(sampled.queue)) for sampled in samples]
+        link, [replace(pair, published=published.get(pair.queue)) for pair in samples]
     )
 
 
@@ -260,28 +264,28 @@ def _watch(link: Link, database: FoundQueues, *, repeats: bool) -> Iterator[Sequ
     """Sample a database on each `next()`. Yield () first, then each queue's last two samples."""
     before = {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in database.queues}
     # The search may be seconds old, and rates need the time between the samples.
-    moving = [snapshot.queue for snapshot in database.queues if snapshot.waiting][:QUEUES]
-    before |= _look(link, moving)
-    began = time.monotonic()
+    timed_queues = [snapshot.queue for snapshot in database.queues if snapshot.waiting][:QUEUES]
+    before |= _look(link, timed_queues)
+    started_at = time.monotonic()
     jobs = _sample_busiest(link, database, before)
     failures = _failures(link, database.queues)
     yield ()
-    settled: list[QueueSamples] = []
+    stable_samples: list[QueueSamples] = []
     while True:
         now = time.monotonic()
-        seconds = dict.fromkeys(moving, now - began)
+        seconds = dict.fromkeys(timed_queues, now - started_at)
         samples = [
             replace(
-                sampled,
-                failures=failures.get(sampled.queue),
-                seconds=seconds.get(sampled.queue, 0.0),
+                pair,
+                failures=failures.get(pair.queue),
+                seconds=seconds.get(pair.queue, 0.0),
             )
-            for sampled in _sample_again(link, before, jobs, repeats=repeats)
+            for pair in _sample_again(link, before, jobs, repeats=repeats)
         ]
-        yield [*settled, *samples]
-        settled += [sampled for sampled in samples if not sampled.may_settle]
-        before = {sampled.queue: sampled.after for sampled in samples if sampled.may_settle}
-        moving, began = list(before), now
+        yield [*stable_samples, *samples]
+        stable_samples += [pair for pair in samples if not pair.needs_another_sample]
+        before = {pair.queue: pair.after for pair in samples if pair.needs_another_sample}
+        timed_queues, started_at = list(before), now
 
 
 def _sample_again(
@@ -294,22 +298,22 @@ def _sample_again(
     """Sample the queues again. Jobs are checked only for the queues that are keys of `jobs`."""
     if not before:
         return []
-    again = {
+    queues_to_refresh = {
         name: None
         for name, snapshot in before.items()
         if name in jobs or unfinished(snapshot.counts)
     }
-    after = {queue: sample for queue, sample in before.items() if queue not in again}
-    after |= _look(link, tuple(again))
-    used = sorted(
+    after = {queue: sample for queue, sample in before.items() if queue not in queues_to_refresh}
+    after |= _look(link, tuple(queues_to_refresh))
+    used_queues = sorted(
         filter(_is_used, after.values()), key=lambda snapshot: -unfinished(snapshot.counts)
     )
     try:
-        histories = observe_history.read(link, used, repeats=repeats)
+        histories = observe_history.read(link, used_queues, repeats=repeats)
     except RefusedError:  # reported by `left_out`; the samples are still usable
         histories = {}
-    sampled = iter([(queue, ids) for queue, ids in jobs.items() if queue in after])
-    while batch := dict(islice(sampled, QUEUES)):  # the ids of all queues would not fit in memory
+    remaining = iter([(queue, ids) for queue, ids in jobs.items() if queue in after])
+    while batch := dict(islice(remaining, QUEUES)):  # the ids of all queues would not fit in memory
         after |= _sample_jobs(link, after, batch)
     samples = [
         QueueSamples(before[queue], sample, history=histories.get(queue), is_watched=repeats)
@@ -335,12 +339,12 @@ def _sample_busiest(
     Returns:
         For each sampled queue, the job IDs found in the database's key sample.
     """
-    end = time.monotonic() + SAMPLE_SECONDS
+    deadline = time.monotonic() + SAMPLE_SECONDS
     busiest = sorted(database.queues, key=lambda snapshot: -unfinished(snapshot.counts))
     jobs = _jobs_among(database.sample, [snapshot.queue for snapshot in busiest])
     sampled: dict[Queue, list[str]] = {}
     remaining = iter(jobs.items())
-    while time.monotonic() < end and (batch := dict(islice(remaining, QUEUES))):
+    while time.monotonic() < deadline and (batch := dict(islice(remaining, QUEUES))):
         samples |= _sample_jobs(link, samples, batch)
         sampled |= batch
     return sampled
@@ -350,20 +354,22 @@ def _failures(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, Fai
     """Return failure statistics for queues with at least `FAILED` failed jobs."""
     failing = [snapshot for snapshot in snapshots if snapshot.counts.get("failed", 0) >= FAILED]
     failing.sort(key=lambda snapshot: -snapshot.counts["failed"])
-    last = ask(
+    last_entries = ask(
         link,
         (("ZREVRANGE", candidate.queue.key("failed"), 0, 0, "WITHSCORES") for candidate in failing),
     )
     now_ms = observe_history.server_ms(link)
-    ended = [entry if isinstance(entry, tuple) and entry else (b"", b"0") for entry in last]
+    last_failures = [
+        entry if isinstance(entry, tuple) and entry else (b"", b"0") for entry in last_entries
+    ]
     names = [candidate.queue for candidate in failing[:FAILING]]
     reads = [
         ("HGET", queue.key(job), "failedReason")
-        for queue, (job, _at) in zip(names, ended, strict=False)
+        for queue, (job, _at) in zip(names, last_failures, strict=False)
     ]
     reasons, latest = iter(budget.call_all(link, reads)), events.newest(link, names, LAST_EVENTS)
     failures = {}
-    for candidate, (_job, failed_ms) in zip(failing, ended, strict=True):
+    for candidate, (_job, failed_ms) in zip(failing, last_failures, strict=True):
         reason, kinds = (
             next(reasons, None),
             Counter(event.kind for event in next(latest, None) or ()),
@@ -381,22 +387,19 @@ def _failures(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, Fai
 
 def _explained(link: Link, samples: Sequence[QueueSamples]) -> list[QueueSamples]:
     """Add `Standstill` details to the queues that do not move or have unlocked active jobs."""
-    stuck = [sampled for sampled in samples if sampled.stands_still or sampled.after.unlocked]
-    replies = ask_each(link, (_standstill_commands(sampled.queue) for sampled in stuck))
-    newest = [
-        (sampled.queue, texts(reply[2])) for sampled, reply in zip(stuck, replies, strict=True)
-    ]
-    started = ask_each(
+    stuck = [pair for pair in samples if pair.is_stuck or pair.after.unlocked]
+    replies = ask_each(link, (_standstill_commands(pair.queue) for pair in stuck))
+    newest = [(pair.queue, texts(reply[2])) for pair, reply in zip(stuck, replies, strict=True)]
+    start_replies = ask_each(
         link, ([("HGET", queue.key(job), "processedOn") for job in ids] for queue, ids in newest)
     )
     now_ms = observe_history.server_ms(link)
     standstills = {
-        sampled.queue: _standstill(sampled, reply, begun, now_ms)
-        for sampled, reply, begun in zip(stuck, replies, started, strict=True)
+        pair.queue: _standstill(pair, reply, start_times, now_ms)
+        for pair, reply, start_times in zip(stuck, replies, start_replies, strict=True)
     }
     return [
-        replace(sampled, standstill=standstills.get(sampled.queue, sampled.standstill))
-        for sampled in samples
+        replace(pair, standstill=standstills.get(pair.queue, pair.standstill)) for pair in samples
     ]
 
 
@@ -410,18 +413,20 @@ def _standstill_commands(queue: Queue) -> tuple[Command, ...]:
 
 
 def _standstill(
-    queue: QueueSamples, replies: Sequence[Reply], begun: Sequence[Reply], now_ms: int
+    queue: QueueSamples, replies: Sequence[Reply], start_times: Sequence[Reply], now_ms: int
 ) -> Standstill:
-    checked, limited, _newest, *ended = replies
-    finished = [count(entry[1]) for entry in ended if isinstance(entry, tuple) and entry]
-    started = [count(at) for at in begun if count(at)]
-    added = queue.after.added_ms
+    stalled_check_ttl, limiter_ttl, _newest, *finished_entries = replies
+    finished_ms = [
+        count(entry[1]) for entry in finished_entries if isinstance(entry, tuple) and entry
+    ]
+    started_ms = [count(timestamp) for timestamp in start_times if count(timestamp)]
+    added_ms = queue.after.added_ms
     return Standstill(
-        waited=_since(added, now_ms) if added else 0.0,
-        busy=_since(started[0], now_ms) if started else None,
-        finished=_since(max(finished), now_ms) if finished else None,
-        checked=seconds_left(checked),
-        limited=seconds_left(limited),
+        waited=_since(added_ms, now_ms) if added_ms else 0.0,
+        busy=_since(started_ms[0], now_ms) if started_ms else None,
+        finished=_since(max(finished_ms), now_ms) if finished_ms else None,
+        checked=seconds_left(stalled_check_ttl),
+        limited=seconds_left(limiter_ttl),
     )
 
 
@@ -455,20 +460,26 @@ def _job_commands(queue: Queue, ends: int) -> tuple[Command, ...]:
 
 
 def _not_counted(
-    link: Link, queue: Queue, listed: Collection[str], others: Collection[str], counter: int
+    link: Link, queue: Queue, listed_ids: Collection[str], other_ids: Collection[str], counter: int
 ) -> set[str]:
     """Return the numeric ids above the queue's id counter that the counter did not generate.
 
     Bull and BullMQ 1 to 4 allow custom numeric IDs. A key that is not in any list and has no
     options belongs to the application.
     """
-    above = [job for job in {*listed, *others} if Numbers.of((job.encode(),)).given > counter]
-    options = ask(link, [("HGET", queue.key(job), "opts") for job in above]) if above else ()
+    high_ids = [
+        job
+        for job in {*listed_ids, *other_ids}
+        if Numbers.from_ids((job.encode(),)).given > counter
+    ]
+    options = ask(link, [("HGET", queue.key(job), "opts") for job in high_ids]) if high_ids else ()
     return {
         job
-        for job, stored_options in zip(above, options, strict=True)
+        for job, stored_options in zip(high_ids, options, strict=True)
         if (
-            b'"jobId"' in stored_options if isinstance(stored_options, bytes) else job not in listed
+            b'"jobId"' in stored_options
+            if isinstance(stored_options, bytes)
+            else job not in listed_ids
         )
     }
 
@@ -480,19 +491,19 @@ def _sample_jobs(
     samples, active_jobs, all_jobs = [], [], []
     ends = providers.sample_size(link.address, ENDS)
     replies = ask_each(link, (_job_commands(queue, ends) for queue in jobs))
-    for queue, (*lists, checked, counter) in zip(jobs, replies, strict=True):
+    for queue, (*lists, stalled_check, counter) in zip(jobs, replies, strict=True):
         active, head, tail, completed, failed, repeat = map(_ids, lists)
-        listed = {*head, *tail, *active, *completed, *failed}
-        ids = {*listed, *jobs[queue]}
-        ids -= _not_counted(link, queue, listed, jobs[queue], count(counter))
+        listed_ids = {*head, *tail, *active, *completed, *failed}
+        ids = {*listed_ids, *jobs[queue]}
+        ids -= _not_counted(link, queue, listed_ids, jobs[queue], count(counter))
         sample = replace(
             snapshots[queue],
             counter=count(counter),
-            highest=Numbers.of(job.encode() for job in ids).given,
+            highest=Numbers.from_ids(job.encode() for job in ids).given,
             active=frozenset(active),
             twice=frozenset().union(*map(_repeated, (head, tail, active))),
             legacy=tuple(job for job in repeat if REPEATED.fullmatch(job)),
-            is_checked=checked == 1,
+            is_checked=stalled_check == 1,
         )
         samples.append(sample)
         active_jobs.append(frozenset(active))
@@ -513,11 +524,11 @@ def _absent(
     jobs = list(jobs)
     for start in range(0, len(jobs), QUEUES):
         batch = [index for index in range(start, min(start + QUEUES, len(jobs))) if jobs[index]]
-        asked = [
+        commands = [
             ("EXISTS", *(samples[index].queue.key(job + part) for job in jobs[index]))
             for index in batch
         ]
-        for index, existing_keys in zip(batch, link.call_all(asked), strict=True):
+        for index, existing_keys in zip(batch, link.call_all(commands), strict=True):
             if existing_keys == len(jobs[index]):
                 jobs[index] = frozenset()
     existing = ask_each(

@@ -48,7 +48,7 @@ def kubelet_error(cluster: Cluster, pod: Ref, container: str) -> str:
     """
     path = f"{session.path(pod)}/log?container={container}&tailLines=1"
     try:
-        cluster.proxied(path, seconds=KUBELET_SECONDS)
+        cluster.proxy_get(path, seconds=KUBELET_SECONDS)
     except ClusterError as error:
         if error.code == "cluster.lost":
             cluster.get(pod)
@@ -101,14 +101,14 @@ def _ask_exporter(cluster: Cluster, spec: Spec, pod: Manifest) -> bool | Unseen:
     name, port = pod["metadata"]["name"], workload.exporter_port(spec)
     path = f"/api/v1/namespaces/{spec.namespace}/pods/{name}:{port}/proxy/metrics"
     try:
-        cluster.proxied(path, seconds=ANSWER_SECONDS)
+        cluster.proxy_get(path, seconds=ANSWER_SECONDS)
     except ClusterError as error:
         if error.code == "cluster.forbidden":
             return Unseen(
                 f"the user of this context does not have permission to get pods/proxy for {name}"
             )
-        is_about_us = error.code in {"cluster.unreachable", "cluster.denied"}
-        return errors.because(error) if is_about_us else False
+        is_api_error = error.code in {"cluster.unreachable", "cluster.denied"}
+        return errors.because(error) if is_api_error else False
     return True
 
 
@@ -150,8 +150,8 @@ def _ping(
 
 def _ping_from(cluster: Cluster, peer: Ref, address: str) -> PingFromPod | Unseen:
     command = ("sh", "-c", kubernetes_pod.ASK, "sh", address)
-    ran = streams.run_program(cluster, peer, objects.CONTAINER, command, seconds=EXEC_SECONDS)
-    lines = (line.split(" ", 1) for line in ran.out.decode(errors="replace").splitlines())
+    result = streams.run_program(cluster, peer, objects.CONTAINER, command, seconds=EXEC_SECONDS)
+    lines = (line.split(" ", 1) for line in result.out.decode(errors="replace").splitlines())
     fields = {line[0]: line[1] for line in lines if len(line) > 1}
     if "reply" not in fields:
         return Unseen(f"{peer} could not send a PING")

@@ -68,14 +68,14 @@ class Routine:
         self._error_texts = error_texts
 
     @contextmanager
-    def round(self, *, is_survey: bool = True) -> Iterator[list[ServerActivity]]:
+    def collect_samples(self, *, is_survey: bool = True) -> Iterator[list[ServerActivity]]:
         """Wrap a single `doctor` call and yield the list that collects its samples.
 
         Args:
             is_survey: Whether to sample the keys and to examine every queue.
         """
         if self.known:
-            self.known.begin_round(is_survey=is_survey or self.checks_all_keys)
+            self.known.start_check(is_survey=is_survey or self.checks_all_keys)
         redaction = REDACTION.set(str if self._error_texts else _of_library)
         try:
             yield self.samples
@@ -88,5 +88,5 @@ def _of_library(error: str) -> str:
     """Return the part of an error that BullMQ or Bull wrote; a placeholder for any other error."""
     if not error or error.startswith((*LOCK_ERRORS, outcomes.NO_HANDLER)):
         return error
-    signs = (outcomes.STALLED, *(known.sign for known in outcomes.KNOWN_ERRORS))
-    return next((sign for sign in signs if error.startswith(sign)), WITHHELD)
+    prefixes = (outcomes.STALLED, *(known_error.sign for known_error in outcomes.KNOWN_ERRORS))
+    return next((prefix for prefix in prefixes if error.startswith(prefix)), WITHHELD)

@@ -84,37 +84,37 @@ def watch_server(
 
 
 def _sample_queues(
-    link: Link, search: QueueSearch, glance: Glance, pause: "_Pause", routine: Routine
+    link: Link, search: QueueSearch, snapshot: Glance, interval: "_Pause", routine: Routine
 ) -> tuple[Sequence[QueueSamples] | Unseen, Sequence[MemoryShare] | Unseen, KeyCheck | Unseen]:
     """Examine all queues, or only the queues selected by `watch`."""
-    guide, repeats = routine.guide, routine.repeats
-    focus = guide.focus(link, glance) if guide else None
-    names = focus.queues if focus and search.is_glance else None
+    selector, repeats = routine.guide, routine.repeats
+    scope = selector.focus(link, snapshot) if selector else None
+    names = scope.queues if scope and search.is_glance else None
     check, memory = observe_queues.check_sample(link, search, names, routine)
     queues = client.seen(
-        lambda: observe_queues.watch_some(link, search, names, pause.wait, repeats=repeats)
+        lambda: observe_queues.watch_some(link, search, names, interval.wait, repeats=repeats)
     )
-    if focus and focus.is_timed and not pause.has_waited:
-        pause.wait()
-    if guide and pause.has_waited:
-        guide.catch_up(link)
+    if scope and scope.is_timed and not interval.has_waited:
+        interval.wait()
+    if selector and interval.has_waited:
+        selector.catch_up(link)
     return queues, memory, check
 
 
 _LOADING = "LOADING: the server is loading its data, and refuses other commands until it is done"
 
 
-def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | Unseen:
+def _sample(link: Link, interval: "_Pause", routine: Routine) -> ServerActivity | Unseen:
     before = counters(link)
     if isinstance(before, Unseen):
         return before
     if before.get("loading") == "1":
         return Unseen(_LOADING)
-    began, read_at = time.monotonic(), time.time()
+    started_at, read_at = time.monotonic(), time.time()
     clients = partial(list_clients, link)
     earlier = clients()
     if not routine.repeats:
-        pause.track_departures(earlier)
+        interval.track_disconnects(earlier)
     search = client.seen(lambda: observe_queues.search(link, known=routine.known))
     queues: Sequence[QueueSamples] | Unseen
     memory: Sequence[MemoryShare] | Unseen
@@ -122,21 +122,21 @@ def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | U
     if isinstance(search, Unseen):
         queues = memory = check = search
         coverage = not_searched(search)
-        pause.wait()
+        interval.wait()
     else:
-        coverage, glance = search.coverage, Glance(read_at, before, earlier, search.queues)
-        queues, memory, check = _sample_queues(link, search, glance, pause, routine)
-    after, latest = (counters(link), clients()) if pause.has_waited else (before, earlier)
-    took = time.monotonic() - began
-    has_time = took < LINK_SECONDS / 2
+        coverage, snapshot = search.coverage, Glance(read_at, before, earlier, search.queues)
+        queues, memory, check = _sample_queues(link, search, snapshot, interval, routine)
+    after, latest = (counters(link), clients()) if interval.has_waited else (before, earlier)
+    elapsed = time.monotonic() - started_at
+    has_time = elapsed < LINK_SECONDS / 2
     # Both samples may fall into the gap between two connections of a reconnecting worker.
     if not isinstance(earlier, Unseen):
-        earlier = [*earlier, *pause.departed_clients]
+        earlier = [*earlier, *interval.disconnected_clients]
     activity = ServerActivity(
-        seconds=took,
+        seconds=elapsed,
         before=before,
         after=before if isinstance(after, Unseen) else after,
-        disk_samples=pause.disk_samples,
+        disk_samples=interval.disk_samples,
         latencies=_latencies(link.call("LATENCY", "LATEST"), int(time.time())),
         clients=latest,
         queues=queues,
@@ -150,52 +150,52 @@ def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | U
         flushes=_flushes(before if isinstance(after, Unseen) else after),
         skipped_at_start=_skipped_at_start(link, before),
         denied_to_default=_denied_to_default(link, before, queues),
-        load=pause.load,
+        load=interval.load,
         reconnects=observe_activity.follow_readers(earlier, latest, clients) if has_time else (),
         repeats=routine.repeats,
     )
-    return pause.with_departures(activity)
+    return interval.add_disconnects(activity)
 
 
 class _Pause:
     """Measures disk activity and server load while waiting between two queue samples."""
 
     def __init__(self, link: Link, seconds: float, turns: Callable[[], int | None]) -> None:
-        self._link, self._seconds, self._turns = link, seconds, turns
+        self._link, self._seconds, self._count_fsync_waits = link, seconds, turns
         self.disk_samples: list[DiskSample] = []
         self.load: Load | None = None
         self.has_waited = False
-        self._departure_log: observe_activity.DepartureLog | None = None
+        self._disconnect_tracker: observe_activity.DepartureLog | None = None
 
-    def track_departures(self, clients: Sequence[Client] | Unseen) -> None:
+    def track_disconnects(self, clients: Sequence[Client] | Unseen) -> None:
         """Poll the connections during each wait from now on, if that is cheap enough."""
         if isinstance(clients, Unseen) or providers.bills_commands(self._link.address):
             return
         if len(clients) <= observe_activity.MOST_TRACKED:
-            look = partial(list_clients, self._link)
-            self._departure_log = observe_activity.DepartureLog(clients, look)
+            fetch_clients = partial(list_clients, self._link)
+            self._disconnect_tracker = observe_activity.DepartureLog(clients, fetch_clients)
 
     @property
-    def departed_clients(self) -> list[Client]:
+    def disconnected_clients(self) -> list[Client]:
         """The named connections that closed during tracking."""
-        departures = self._departure_log.departures() if self._departure_log else ()
+        departures = self._disconnect_tracker.get_disconnects() if self._disconnect_tracker else ()
         return [departure.client for departure in departures]
 
-    def with_departures(self, activity: ServerActivity) -> ServerActivity:
+    def add_disconnects(self, activity: ServerActivity) -> ServerActivity:
         """Add the closed connections. Poll a little longer if a worker may be restarting."""
-        if (log := self._departure_log) is None:
+        if (log := self._disconnect_tracker) is None:
             return activity
-        activity = replace(activity, departures=log.departures())
-        while crashes.needs_more_time(activity, log.seconds):
+        activity = replace(activity, departures=log.get_disconnects())
+        while crashes.needs_more_time(activity, log.elapsed_seconds):
             clock.sleep(DISK_SECONDS)
             log.poll()
-            activity = replace(activity, departures=log.departures())
+            activity = replace(activity, departures=log.get_disconnects())
         return activity
 
     def _ticks(self) -> Iterator[None]:
         for _ in _pauses(time.monotonic() + self._seconds):
-            if self._departure_log:
-                self._departure_log.poll()
+            if self._disconnect_tracker:
+                self._disconnect_tracker.poll()
             yield
 
     def wait(self) -> None:
@@ -205,12 +205,12 @@ class _Pause:
             for _ in self._ticks():
                 pass
             return
-        began, before = time.monotonic(), counters(link)
+        started_at, before = time.monotonic(), counters(link)
         for _ in self._ticks():
             # Metered services expose no disk statistics.
             if not providers.bills_commands(link.address):
-                self.disk_samples.append(_sample_disk(link, self._turns))
-        after, seconds = counters(link), time.monotonic() - began
+                self.disk_samples.append(_sample_disk(link, self._count_fsync_waits))
+        after, seconds = counters(link), time.monotonic() - started_at
         if not (isinstance(before, Unseen) or isinstance(after, Unseen)):
             self.load = Load(seconds, before, after, observe_activity.slow_commands(link, after))
 
@@ -225,10 +225,10 @@ def _flushes(info: Mapping[str, str]) -> dict[str, int]:
 
 def counters(link: Link) -> Mapping[str, str] | Unseen:
     """Return INFO merged with commandstats, read in one pipeline so that the counts agree."""
-    usual, commands = link.call_all([("INFO",), ("INFO", "commandstats")])
-    if isinstance(usual, ErrorReply):
-        return Unseen(f"INFO is refused: {usual.text}")
-    return infos.parse(text(usual)) | infos.parse(text(commands))
+    info_reply, commands = link.call_all([("INFO",), ("INFO", "commandstats")])
+    if isinstance(info_reply, ErrorReply):
+        return Unseen(f"INFO is refused: {info_reply.text}")
+    return infos.parse(text(info_reply)) | infos.parse(text(commands))
 
 
 ACL_ENTRIES = 32
@@ -241,9 +241,9 @@ def _denials(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]:
     entries = log if isinstance(log, tuple) else ()
     # Ignore denials of Sturdis's own commands, which are unrelated to the application.
     own_name = f" name={infos.CLIENT_NAME} "
-    of_others = (entry for entry in entries if own_name not in " ".join(infos.texts(entry)))
+    app_entries = (entry for entry in entries if own_name not in " ".join(infos.texts(entry)))
     return tuple(
-        _denial(entry, infos.texts(users)) for entry in of_others if isinstance(entry, tuple)
+        _denial(entry, infos.texts(users)) for entry in app_entries if isinstance(entry, tuple)
     )
 
 
@@ -258,8 +258,10 @@ def _skipped_at_start(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]
     if not isinstance(log, tuple):
         return Unseen(f"ACL LOG is refused: {text(log)}")
     entries = (entry for entry in log if isinstance(entry, tuple))
-    of_loader = (entry for entry in entries if any(text(word).startswith(LOADER) for word in entry))
-    return tuple(_denial(finding, ("default",)) for finding in of_loader)
+    loader_entries = (
+        entry for entry in entries if any(text(word).startswith(LOADER) for word in entry)
+    )
+    return tuple(_denial(entry, ("default",)) for entry in loader_entries)
 
 
 WRITES = (
@@ -283,42 +285,42 @@ def _denied_to_default(
     if not transactions.is_checking(info):
         return ()
     keys = [queue.queue.key("wait") for queue in queues[:MOST_QUEUES]]
-    tried: list[Command] = [("LPUSH", key, "v") for key in keys]
-    for name, *words in map(str.split, WRITES):
-        tried.append((name, keys[0], *(keys[0] if word == "KEY" else word for word in words)))
-    dry_runs = [("ACL", "DRYRUN", "default", *command) for command in tried]
+    commands: list[Command] = [("LPUSH", key, "v") for key in keys]
+    for name, *args in map(str.split, WRITES):
+        commands.append((name, keys[0], *(keys[0] if word == "KEY" else word for word in args)))
+    dry_runs = [("ACL", "DRYRUN", "default", *command) for command in commands]
     if isinstance(link.call(*dry_runs[0]), ErrorReply):  # no permission, or Redis 6
         return ()
-    answers = zip(tried, link.call_all(dry_runs), strict=True)
+    results = zip(commands, link.call_all(dry_runs), strict=True)
     denied = (
-        str(command[0]) for command, answer in answers if type(answer) is bytes and answer != b"OK"
+        str(command[0]) for command, reply in results if type(reply) is bytes and reply != b"OK"
     )
     return tuple(dict.fromkeys(denied))
 
 
 def _denial(entry: Sequence[Reply], users: Sequence[str]) -> Denial:
     fields = dict(zip(map(text, entry[::2]), map(text, entry[1::2]), strict=False))
-    who = infos.parts(fields.get("client-info", ""), between=" ")
+    client_info = infos.parts(fields.get("client-info", ""), between=" ")
     user, age = fields.get("username", ""), fields.get("age-seconds", "").partition(".")[0]
     return Denial(
         reason=fields.get("reason", ""),
         name=fields.get("object", ""),
         user=user if user in users else "",
-        command="evalsha" if fields.get("context") == "lua" else who.get("cmd", ""),
-        host=who.get("addr", "").rpartition(":")[0],
+        command="evalsha" if fields.get("context") == "lua" else client_info.get("cmd", ""),
+        host=client_info.get("addr", "").rpartition(":")[0],
         count=infos.number(fields, "count"),
         age=int(age) if age.isdecimal() else 0,
         is_user_missing=bool(users) and user not in users,
     )
 
 
-def _pauses(until: float) -> Iterator[None]:
+def _pauses(deadline: float) -> Iterator[None]:
     """Yield every `DISK_SECONDS` until the monotonic deadline, and at least once."""
-    pause = threading.Event()
+    timer = threading.Event()
     while True:
-        pause.wait(min(DISK_SECONDS, max(0.0, until - time.monotonic())))
+        timer.wait(min(DISK_SECONDS, max(0.0, deadline - time.monotonic())))
         yield
-        if time.monotonic() >= until:
+        if time.monotonic() >= deadline:
             return
 
 
@@ -372,8 +374,8 @@ def _latencies(reply: Reply, now: int) -> dict[str, Latency]:
     latencies = {}
     for event in reply if isinstance(reply, tuple) else ():
         match event:
-            case (name, int() as timestamp, int() as last, int() as longest, *_more):
-                latencies[text(name)] = Latency(now - timestamp, last, longest)
+            case (name, int() as timestamp, int() as last, int() as max_ms, *_more):
+                latencies[text(name)] = Latency(now - timestamp, last, max_ms)
     return latencies
 
 
@@ -395,13 +397,13 @@ def observe(server: Reached, *, has_spec: bool, routine: Routine | None = None) 
         AccessError: The server refuses the credentials.
     """
     routine = routine or Routine(repeats=False)
-    address, up = server.address, server.running
-    folder = Path(up.at.data) if up else None
+    address, local_server = server.address, server.running
+    folder = Path(local_server.at.data) if local_server else None
     facts = RedisTarget(
         address,
         server.commands,
-        metrics_url=up.at.metrics_url if up else None,
-        guarded=up is not None,
+        metrics_url=local_server.at.metrics_url if local_server else None,
+        guarded=local_server is not None,
         read_only=True,
         has_spec=has_spec,
         watched_by=server.sentinels,
@@ -419,9 +421,9 @@ def _watch(
 ) -> ServerActivity | Unseen:
     if isinstance(facts.info, Unseen):
         return NOT_SAMPLED
-    is_here = folder is not None or isinstance(facts.machine, Machine)
-    pid = facts.seen_info.get("process_id", "")
-    if not is_here or not pid.isdecimal():
+    is_local = folder is not None or isinstance(facts.machine, Machine)
+    pid = facts.info_or_empty.get("process_id", "")
+    if not is_local or not pid.isdecimal():
         return watch_server(address, routine=routine)
     return watch_server(address, turns=lambda: process.turns(pid), routine=routine)
 

@@ -132,12 +132,19 @@ def _with_parts(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
 def _finding(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
     try:
         result = managed.judge(row, spec, facts)
-    except UndecidedError as undecided:
-        result = undecided.judgement
+    except UndecidedError as error:
+        result = error.judgement
     why, problem = result.why or row.why, result.problem or row.problem
-    do = cluster.by_git(managed.offered(result.do, facts), spec, facts)
-    do = saving_first(do, facts.commands)
+    next_steps = cluster.by_git(managed.offered(result.do, facts), spec, facts)
+    next_steps = saving_first(next_steps, facts.commands)
     loses_jobs = result.verdict is Verdict.FAIL and implies_loss(row.id, facts)
     return Finding(
-        row.id, row.promise, result.seen, result.verdict, why, do, problem, loses_jobs=loses_jobs
+        row.id,
+        row.promise,
+        result.seen,
+        result.verdict,
+        why,
+        next_steps,
+        problem,
+        loses_jobs=loses_jobs,
     )

@@ -103,10 +103,10 @@ def _replicas(spec: Spec, facts: ServerFacts) -> Judgement:
         info(facts, "role")  # a proxy may leave out the whole section
         return passed("writes do not depend on replicas")
     config = facts.config if isinstance(facts.config, Mapping) else {}
-    wanted = max(1, replies.number(config, "min-replicas-to-write"))
+    min_replicas = max(1, replies.number(config, "min-replicas-to-write"))
     connected = f"{counted(number(facts, field), 'replica is', 'replicas are')} connected"
-    evidence = f"{connected}, and writes require {wanted}"
-    if number(facts, field) >= wanted:
+    evidence = f"{connected}, and writes require {min_replicas}"
+    if number(facts, field) >= min_replicas:
         if "min-replicas-to-write" not in config:
             if isinstance(facts.round_trip, RoundTrip):
                 return passed(f"{connected}, and a test write was accepted")
@@ -114,14 +114,15 @@ def _replicas(spec: Spec, facts: ServerFacts) -> Judgement:
         return passed(evidence)
     if spec.archive.max_loss is not None or replies.archivers(fields):
         return failed("the backup process is too far behind, or is not running", AWAIT_ARCHIVE)
-    do = restore_replicas(facts.commands)
-    is_alone = facts.is_watched is False and facts.sentinels is None and facts.slots is None
-    if is_alone and fields.get("connected_slaves") == "0" and not has_our_file(facts):
-        lower = change(facts, {"min-replicas-to-write": "0"})
-        do = steps(
-            do, f"only if the server is meant to run without any replica or backup process, {lower}"
+    advice = restore_replicas(facts.commands)
+    is_standalone = facts.is_watched is False and facts.sentinels is None and facts.slots is None
+    if is_standalone and fields.get("connected_slaves") == "0" and not has_our_file(facts):
+        disable_step = change(facts, {"min-replicas-to-write": "0"})
+        advice = steps(
+            advice,
+            f"only if the server is meant to run without any replica or backup process, {disable_step}",
         )
-    return failed(evidence, do)
+    return failed(evidence, advice)
 
 
 AWAIT_ARCHIVE = (
@@ -133,23 +134,23 @@ AWAIT_ARCHIVE = (
 
 def _metrics(_spec: Spec, facts: ServerFacts) -> Judgement:
     scrape, verify = facts.scrape, facts.commands.sturdis("verify", "--metrics", "URL")
-    do = step("pass the URL of the metrics endpoint", verify)
+    advice = step("pass the URL of the metrics endpoint", verify)
     if isinstance(scrape, NotVisible):
-        return not_applicable(scrape.reason, do)
+        return not_applicable(scrape.reason, advice)
     if isinstance(scrape, Unseen):
-        return unknown(scrape.reason, do)
-    show = shell_command("curl", "-s", scrape.url)
+        return unknown(scrape.reason, advice)
+    inspect_step = shell_command("curl", "-s", scrape.url)
     if facts.cluster is not None and scrape.url.startswith("/"):
-        show = facts.commands.kubectl("get", "--raw", scrape.url)
-    show = step("check what the metrics endpoint returns", show)
+        inspect_step = facts.commands.kubectl("get", "--raw", scrape.url)
+    inspect_step = step("check what the metrics endpoint returns", inspect_step)
     if isinstance(scrape, NoScrape):
-        judge = unknown if scrape.timed_out else failed
-        return judge(scrape.reason, show)
+        make_result = unknown if scrape.timed_out else failed
+        return make_result(scrape.reason, inspect_step)
     up = scrape.samples.get("redis_up")
     if up == 1:
         return passed(f"redis_up 1 at {scrape.url}")
-    shown = "no redis_up metric" if up is None else f"redis_up {up:g}"
-    return failed(f"{shown} at {scrape.url}", show)
+    description = "no redis_up metric" if up is None else f"redis_up {up:g}"
+    return failed(f"{description} at {scrape.url}", inspect_step)
 
 
 def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -158,16 +159,16 @@ def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
     if is_dragonfly(facts):
         return _access_to_dragonfly(facts)
     bind = setting(facts, "bind")
-    listening = [address.removeprefix("-") for address in bind.split()]
-    if listening and all(address in LOOPBACK for address in listening):
+    bind_addresses = [address.removeprefix("-") for address in bind.split()]
+    if bind_addresses and all(address in LOOPBACK for address in bind_addresses):
         return _local_only(facts, f"only local clients can connect (bind {bind})")
     if setting(facts, "protected-mode") == "yes" and not (bind and _is_before_7(facts)):
         return _local_only(facts, "protected-mode blocks clients on other machines")
     if facts.cluster is not None:
         return _access_in_cluster(facts.cluster)
-    shown = bind or "all interfaces"
+    description = bind or "all interfaces"
     return warned(
-        f"no password is required, and the server listens on {shown}",
+        f"no password is required, and the server listens on {description}",
         steps(
             "set `requirepass` or `bind 127.0.0.1` in the server's redis.conf",
             f"then {safe_restart(facts)}",
@@ -177,14 +178,16 @@ def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _access_to_dragonfly(facts: ServerFacts) -> Judgement:
     """Check a passwordless Dragonfly server, whose bind address is only visible locally."""
-    listening = facts.machine.listening if isinstance(facts.machine, Machine) else ()
-    shown = ", ".join(listening)
-    if listening and all(address in LOOPBACK for address in listening):
-        return _local_only(facts, f"only local clients can connect (it listens on {shown})")
+    bind_addresses = facts.machine.listening if isinstance(facts.machine, Machine) else ()
+    description = ", ".join(bind_addresses)
+    if bind_addresses and all(address in LOOPBACK for address in bind_addresses):
+        return _local_only(facts, f"only local clients can connect (it listens on {description})")
     evidence = (
-        f"listens on {shown}" if listening else "does not report which addresses it listens on"
+        f"listens on {description}"
+        if bind_addresses
+        else "does not report which addresses it listens on"
     )
-    bind = ", or with --bind=127.0.0.1" if listening else ""
+    bind = ", or with --bind=127.0.0.1" if bind_addresses else ""
     return warned(
         f"no password is required, and Dragonfly {evidence}",
         steps(
@@ -215,7 +218,7 @@ def _local_only(facts: ServerFacts, reason: str) -> Judgement:
 
 def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
     apply = cluster.commands.sturdis("apply")
-    do = step(
+    advice = step(
         (
             "set `access: {passwordSecret: NAME, networkPolicy: true}` in sturdis.yaml, then "
             "deploy the change"
@@ -226,15 +229,17 @@ def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
         if ref.kind == NETWORK_POLICY and isinstance(live, Unseen):
             return unknown(
                 f"no password is required, and the NetworkPolicy could not be read: {live.reason}",
-                do,
+                advice,
             )
         if ref.kind == NETWORK_POLICY and isinstance(live, dict):
             evidence = (
                 f"no password is required. The cluster has {ref}, but not every network plugin "
                 "enforces network policies"
             )
-            return unknown(evidence, do)
-    return warned("no password is required, and every pod in the cluster can reach the port", do)
+            return unknown(evidence, advice)
+    return warned(
+        "no password is required, and every pod in the cluster can reach the port", advice
+    )
 
 
 ANSWERING = (

@@ -71,7 +71,7 @@ def _features(_spec: Spec, facts: ServerFacts) -> Judgement:
     features = known(facts.features, show_user(facts))
     if not features.missing:
         return passed(f"all {features.tried} features work")
-    show_release = facts.commands.redis("info", "server")
+    version_command = facts.commands.redis("info", "server")
     if is_dragonfly(facts) and UNDECLARED in features.missing:
         return failed(
             f"{UNDECLARED}: {features.missing[UNDECLARED]}",
@@ -88,25 +88,27 @@ def _features(_spec: Spec, facts: ServerFacts) -> Judgement:
     upgrade = restarting(
         facts, "switch to a version of Redis or Valkey that Sturdis is tested with"
     )
-    return failed(missing, steps(step("check the server's version", show_release), upgrade))
+    return failed(missing, steps(step("check the server's version", version_command), upgrade))
 
 
 def _retention(_spec: Spec, facts: ServerFacts) -> Judgement:
     queues = known(facts.queues, show_user(facts))
-    large = [
+    large_queues = [
         (queue.queue, state, queue.counts[state])
         for queue in queues
         for state in FINISHED
         if queue.counts.get(state, 0) > FINISHED_KEPT
     ]
-    if not large:
+    if not large_queues:
         return _no_queue_affected(facts, queues, f"keeps more than {FINISHED_KEPT:,} finished jobs")
     option = {"completed": "removeOnComplete", "failed": "removeOnFail"}
-    name, state, _count = large[0]
-    failed_too = ("--keep-failed", "1h") if state == "failed" else ()
-    clean = facts.commands.sturdis("queues clean", name.base, *failed_too)
+    name, state, _count = large_queues[0]
+    extra_args = ("--keep-failed", "1h") if state == "failed" else ()
+    clean = facts.commands.sturdis("queues clean", name.base, *extra_args)
     return warned(
-        joined((f"{queue}: {count:,} {kind} jobs" for queue, kind, count in large), QUEUES_SHOWN),
+        joined(
+            (f"{queue}: {count:,} {kind} jobs" for queue, kind, count in large_queues), QUEUES_SHOWN
+        ),
         steps(
             f"set `{option[state]}: {{count: 1000}}` in the job options",
             step(
@@ -122,14 +124,14 @@ def _retention(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _events(_spec: Spec, facts: ServerFacts) -> Judgement:
     queues = known(facts.queues, show_user(facts))
-    large = [
+    large_queues = [
         queue
         for queue in queues
         if queue.events > EVENTS_SLACK * queue.events_limit or queue.events_bytes > EVENTS_BYTES
     ]
-    if not large:
+    if not large_queues:
         return _no_queue_affected(facts, queues, "has a large event stream")
-    first = large[0].queue
+    first = large_queues[0].queue
     trim = facts.commands.redis("xtrim", first.key("events"), "maxlen", "1000", db=first.db)
     return warned(
         joined(
@@ -138,12 +140,14 @@ def _events(_spec: Spec, facts: ServerFacts) -> Judgement:
                     f"{snapshot.queue}: {counted(snapshot.events, 'event')}, "
                     f"{human_bytes(snapshot.events_bytes)}"
                 )
-                for snapshot in large
+                for snapshot in large_queues
             ),
             QUEUES_SHOWN,
         ),
         steps(
-            step("trim the event stream" + (" of the first queue" if large[1:] else ""), trim),
+            step(
+                "trim the event stream" + (" of the first queue" if large_queues[1:] else ""), trim
+            ),
             (
                 "set `streams: {events: {maxLen: 1000}}` in the queue options, and return less "
                 "data from your jobs"
@@ -154,11 +158,13 @@ def _events(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _formats(_spec: Spec, facts: ServerFacts) -> Judgement:
     queues = known(facts.queues, show_user(facts))
-    older = [queue for queue in queues if queue.older]
-    if not older:
+    legacy_queues = [queue for queue in queues if queue.older]
+    if not legacy_queues:
         return _no_queue_affected(facts, queues, "has keys from an older BullMQ version")
     return warned(
-        joined((f"{queue.queue}: {', '.join(queue.older)}" for queue in older), QUEUES_SHOWN),
+        joined(
+            (f"{queue.queue}: {', '.join(queue.older)}" for queue in legacy_queues), QUEUES_SHOWN
+        ),
         (
             "before you upgrade to BullMQ 6, resume these queues and let their jobs finish on the "
             "version that created them"
@@ -168,26 +174,26 @@ def _formats(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
     queues = known(facts.queues, show_user(facts))
-    info = facts.seen_info
+    info = facts.info_or_empty
     # Sentinels need a replica, and subscribe to a channel on the master.
-    may_be_watched = info.get("connected_slaves", "0") != "0" and info.get("pubsub_channels") != "0"
-    by_release: dict[str, list[str]] = {}
+    may_have_sentinels = (
+        info.get("connected_slaves", "0") != "0" and info.get("pubsub_channels") != "0"
+    )
+    by_version: dict[str, list[str]] = {}
     for queue in queues:
-        if releases.defects(queue.release, by_sentinels=may_be_watched):
-            by_release.setdefault(queue.release, []).append(str(queue.queue))
-    if not by_release:
+        if releases.defects(queue.release, by_sentinels=may_have_sentinels):
+            by_version.setdefault(queue.release, []).append(str(queue.queue))
+    if not by_version:
         return _no_defect(facts, queues)
     upgrades = (
-        f"from {release} to {releases.defects(release)[0].better} or newer"
-        for release in sorted(by_release)
+        f"from {version} to {releases.defects(version)[0].better} or newer"
+        for version in sorted(by_version)
     )
     evidence = []
-    for release, names in sorted(by_release.items()):
-        defects = releases.defects(release, by_sentinels=may_be_watched)
-        described = ". ".join(
-            capitalized(f"{defect.what} [{defect.reference}]") for defect in defects
-        )
-        evidence.append(f"BullMQ {release} is used by {listed(names, QUEUES_SHOWN)}. {described}")
+    for version, names in sorted(by_version.items()):
+        bugs = releases.defects(version, by_sentinels=may_have_sentinels)
+        description = ". ".join(capitalized(f"{bug.what} [{bug.reference}]") for bug in bugs)
+        evidence.append(f"BullMQ {version} is used by {listed(names, QUEUES_SHOWN)}. {description}")
     return warned(
         joined(evidence, QUEUES_SHOWN),
         steps(
@@ -201,7 +207,7 @@ def _no_defect(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> Judgement
     """Return the result when no known bug applies. Passing requires every queue's version."""
     if any(releases.defects(queue.release) for queue in queues):
         number(facts, "connected_slaves")  # raises if Sentinel use cannot be determined
-    judgement = _no_queue_affected(
+    result = _no_queue_affected(
         facts, queues, "was last opened by a BullMQ version with such a bug"
     )
     if unversioned := [str(queue.queue) for queue in queues if not queue.release]:
@@ -212,7 +218,7 @@ def _no_defect(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> Judgement
             evidence,
             "compare your workers' BullMQ version with the list in docs/decisions/checks.md",
         )
-    return judgement
+    return result
 
 
 def _no_queue_affected(facts: ServerFacts, queues: Sequence[QueueSnapshot], what: str) -> Judgement:

@@ -116,8 +116,10 @@ def in_cluster(facts: ServerFacts) -> ClusterFacts:
         UndecidedError: The server was not reached through a cluster.
     """
     if facts.cluster is None:
-        do = step("pass the Kubernetes context", f"{sturdis()} verify --context CONTEXT")
-        raise UndecidedError(not_applicable("the server was not reached through Kubernetes", do))
+        advice = step("pass the Kubernetes context", f"{sturdis()} verify --context CONTEXT")
+        raise UndecidedError(
+            not_applicable("the server was not reached through Kubernetes", advice)
+        )
     return facts.cluster
 
 
@@ -139,20 +141,20 @@ def info(facts: ServerFacts, field: str) -> str:
     Raises:
         UndecidedError: INFO was refused, or has no such field.
     """
-    do = show_info(facts)
-    fields = known(facts.info, do)
+    advice = show_info(facts)
+    fields = known(facts.info, advice)
     if field not in fields:
         if servers.is_dragonfly(fields):
-            raise UndecidedError(not_applicable(f"Dragonfly does not report {field}", do))
+            raise UndecidedError(not_applicable(f"Dragonfly does not report {field}", advice))
         provider = facts.provider
         if provider is not None and not provider.is_container:
             # Suggesting INFO would not help, since the user would get the same output.
-            undecided = not_applicable if field in provider.info_omits else unknown
-            look_elsewhere = f"check the console and metrics of {provider.name}"
+            make_result = not_applicable if field in provider.info_omits else unknown
+            provider_advice = f"check the console and metrics of {provider.name}"
             raise UndecidedError(
-                undecided(f"{provider.name} does not report {field}", look_elsewhere)
+                make_result(f"{provider.name} does not report {field}", provider_advice)
             )
-        raise UndecidedError(unknown(f"INFO does not report {field}", do))
+        raise UndecidedError(unknown(f"INFO does not report {field}", advice))
     return fields[field]
 
 
@@ -182,8 +184,8 @@ def require_forks(facts: ServerFacts) -> None:
         UndecidedError: It is a Dragonfly.
     """
     if is_dragonfly(facts):
-        do = show_info(facts, "memory")
-        raise UndecidedError(not_applicable("Dragonfly does not fork", do))
+        advice = show_info(facts, "memory")
+        raise UndecidedError(not_applicable("Dragonfly does not fork", advice))
 
 
 def memory_limit(facts: ServerFacts) -> int:
@@ -194,8 +196,8 @@ def memory_limit(facts: ServerFacts) -> int:
     """
     limit = number(facts, "maxmemory")
     if limit == 0:
-        do = show_setting(facts, "maxmemory")
-        raise UndecidedError(not_applicable("maxmemory is not set", do))
+        advice = show_setting(facts, "maxmemory")
+        raise UndecidedError(not_applicable("maxmemory is not set", advice))
     return limit
 
 
@@ -232,14 +234,14 @@ def require_all_queues(facts: ServerFacts) -> None:
         UndecidedError: There may be more queues.
     """
     if not facts.coverage.is_complete:
-        do = step(
+        advice = step(
             (
                 "run the checks from a machine closer to the server, or as a user with more "
                 "permissions"
             ),
             facts.commands.sturdis("verify"),
         )
-        raise UndecidedError(unknown(f"some queues may have been missed: {facts.coverage}", do))
+        raise UndecidedError(unknown(f"some queues may have been missed: {facts.coverage}", advice))
 
 
 def require_append_only(facts: ServerFacts) -> None:
@@ -249,8 +251,8 @@ def require_append_only(facts: ServerFacts) -> None:
         UndecidedError: The AOF is off, or INFO does not say.
     """
     if info(facts, "aof_enabled") == "0":
-        do = show_setting(facts, "appendonly")
-        raise UndecidedError(not_applicable("the append-only file is off", do))
+        advice = show_setting(facts, "appendonly")
+        raise UndecidedError(not_applicable("the append-only file is off", advice))
 
 
 def percent(part: int, whole: int) -> float:

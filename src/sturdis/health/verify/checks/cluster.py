@@ -53,8 +53,8 @@ SHOWN_DIFFERENCES = 3
 """Maximum number of differences to list in a message. The rest are shown as a count."""
 
 
-def _describe(cluster: ClusterFacts, subject: str, *words: str) -> str:
-    return step(f"inspect the {subject}", cluster.commands.kubectl("describe", *words))
+def _describe(cluster: ClusterFacts, subject: str, *args: str) -> str:
+    return step(f"inspect the {subject}", cluster.commands.kubectl("describe", *args))
 
 
 def _pod(spec: Spec, facts: ServerFacts) -> Judgement:
@@ -95,8 +95,8 @@ def _not_ready(spec: Spec, cluster: ClusterFacts) -> Judgement:
         cluster.events,
         cluster.logs,
     )
-    for trouble in troubles.troubles(state, cluster.commands):
-        return failed(f"{name} is {phase}: {trouble.what}: {trouble.why}", trouble.do)
+    for problem in troubles.troubles(state, cluster.commands):
+        return failed(f"{name} is {phase}: {problem.what}: {problem.why}", problem.do)
     waiting = [
         f"container {status['name']}"
         for status in troubles.container_statuses(pod)
@@ -136,13 +136,13 @@ def _is_outdated(spec: Spec, cluster: ClusterFacts) -> bool:
 
 def _image(_spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
-    wanted = {container["name"]: container["image"] for container in _containers(cluster.wanted)}
+    desired = {container["name"]: container["image"] for container in _containers(cluster.wanted)}
     running = {
         container["name"]: container["image"] for container in cluster.pod["spec"]["containers"]
     }
     mismatched = [
         f"{name} runs {running.get(name, 'nothing')} instead of {image}"
-        for name, image in wanted.items()
+        for name, image in desired.items()
         if running.get(name) != image
     ]
     unpinned = [f"{name} runs {image}" for name, image in running.items() if not is_pinned(image)]
@@ -179,21 +179,21 @@ def is_pinned(image: str) -> bool:
 
 def _drift(_spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
-    drifted, unreadable, left_out, fixes = [], [], [], [redeploy(cluster)]
+    drifted, unreadable, not_compared, fixes = [], [], [], [redeploy(cluster)]
     for manifest in cluster.wanted:
         ref = ref_of(manifest)
         live = cluster.live.get(ref)
         if isinstance(live, Unseen):
             unreadable.append(f"{ref}: {live.reason}")
         elif isinstance(live, NotVisible):
-            left_out.append(f"{ref}: {live.reason}")
+            not_compared.append(f"{ref}: {live.reason}")
         elif live is None:
             drifted.append(f"{ref} does not exist")
         elif ref.kind == NAMESPACE and not _is_ours(live):
-            left_out.append(f"{ref}: not created by Sturdis")
+            not_compared.append(f"{ref}: not created by Sturdis")
         else:
-            wanted = objects.for_helm(manifest) if owners.helm_release(live) else manifest
-            differences = list(manifests.drift(wanted, live))
+            desired = objects.for_helm(manifest) if owners.helm_release(live) else manifest
+            differences = list(manifests.drift(desired, live))
             drifted += [f"{ref}: {difference}" for difference in differences]
             if any(difference.wanted == manifests.ABSENT.value for difference in differences):
                 edit = cluster.commands.kubectl("edit", str(ref))
@@ -210,10 +210,10 @@ def _drift(_spec: Spec, facts: ServerFacts) -> Judgement:
             "\n".join(unreadable),
             "ask for permission to read these objects, then run the command again",
         )
-    skipped = f". Not compared: {'; '.join(left_out)}" if left_out else ""
+    skipped = f". Not compared: {'; '.join(not_compared)}" if not_compared else ""
     for_environment = f" for {cluster.commands.environment}" if cluster.commands.environment else ""
     return passed(
-        f"{len(cluster.wanted) - len(left_out)} objects match "
+        f"{len(cluster.wanted) - len(not_compared)} objects match "
         f"sturdis.yaml{for_environment}{skipped}"
     )
 
@@ -285,14 +285,14 @@ ANSWERS = ("PONG", "NOAUTH", "LOADING", "MISCONF", "BUSY")
 def _claim(spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
     name = _claim_name(spec, cluster)
-    do = _describe(cluster, "volume claim", "pvc", name)
-    claim = known_object(cluster.claim, Ref(CLAIM, name), do)
+    next_step = _describe(cluster, "volume claim", "pvc", name)
+    claim = known_object(cluster.claim, Ref(CLAIM, name), next_step)
     phase = claim.get("status", {}).get("phase", "unknown")
     storage_class = manifests.class_of(claim) or "none"
     if phase != "Bound":
-        return failed(f"{name} is {phase}, with storage class {storage_class}", do)
-    if storage_class != (wanted := specs.storage_class(spec) or storage_class):
-        evidence = f"{name} has storage class {storage_class} instead of {wanted}"
+        return failed(f"{name} is {phase}, with storage class {storage_class}", next_step)
+    if storage_class != (desired := specs.storage_class(spec) or storage_class):
+        evidence = f"{name} has storage class {storage_class} instead of {desired}"
         return failed(
             evidence,
             (
@@ -309,7 +309,7 @@ def _claim_name(spec: Spec, cluster: ClusterFacts) -> str:
 
 
 def _claim_size(spec: Spec, claim: Manifest, cluster: ClusterFacts) -> Judgement:
-    name, wanted = _claim_name(spec, cluster), specs.storage_size(spec)
+    name, desired = _claim_name(spec, cluster), specs.storage_size(spec)
     requested = _bytes(claim["spec"]["resources"]["requests"]["storage"])
     size = _bytes(claim["status"].get("capacity", {}).get("storage", "0"))
     storage_class = manifests.class_of(claim) or "none"
@@ -321,17 +321,17 @@ def _claim_size(spec: Spec, claim: Manifest, cluster: ClusterFacts) -> Judgement
         )
         evidence += f". It is being resized to {units.human_bytes(requested)}"
         evidence += f" ({conditions})" if conditions else ""
-        judge = warned if size >= wanted else failed
+        make_result = warned if size >= desired else failed
         describe = cluster.commands.kubectl("describe", "pvc", name)
-        return judge(evidence, step("check the progress of the resize", describe))
-    if size < wanted:
+        return make_result(evidence, step("check the progress of the resize", describe))
+    if size < desired:
         return failed(
-            f"{evidence}, but sturdis.yaml specifies {units.human_bytes(wanted)}",
+            f"{evidence}, but sturdis.yaml specifies {units.human_bytes(desired)}",
             step("resize the volume", cluster.commands.sturdis("grow")),
         )
-    if requested > wanted:
+    if requested > desired:
         evidence += (
-            f", but sturdis.yaml specifies {units.human_bytes(wanted)}. A volume claim cannot "
+            f", but sturdis.yaml specifies {units.human_bytes(desired)}. A volume claim cannot "
             "shrink"
         )
         return warned(
@@ -352,29 +352,31 @@ def _service(spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
     ref, apply = Ref(SERVICE, spec.name, spec.namespace), redeploy(cluster)
     service = known_object(cluster.live.get(ref), ref, apply)
-    wanted = objects.served_port(spec, service)
+    expected_port = objects.served_port(spec, service)
     # Until a change of proxy.everyNode is fully applied, the Service keeps its former route.
     is_direct = not metadata.is_replicated(spec) and selects(service, cluster.pod)
-    is_proxied = metadata.has_proxy(spec) and wanted == REDIS_PORT and not is_direct
+    is_proxied = metadata.has_proxy(spec) and expected_port == REDIS_PORT and not is_direct
     if not is_proxied and service["spec"].get("selector") == metadata.proxy_selector(spec):
         return unknown(f"service {spec.name} routes to a proxy that is not in sturdis.yaml", apply)
     proxy = workload_ref(spec)
     backend = known_object(cluster.live.get(proxy), proxy, apply) if is_proxied else cluster.pod
-    problem = _misrouting(service, backend["spec"].get("template", backend), wanted)
+    problem = _misrouting(service, backend["spec"].get("template", backend), expected_port)
     name = cluster.pod["metadata"]["name"]
-    nearest = cluster.live.get(Ref(SERVICE, name, spec.namespace)) if is_proxied else service
-    needs_ready = isinstance(nearest, dict) and not nearest["spec"].get("publishNotReadyAddresses")
+    pod_service = cluster.live.get(Ref(SERVICE, name, spec.namespace)) if is_proxied else service
+    needs_ready = isinstance(pod_service, dict) and not pod_service["spec"].get(
+        "publishNotReadyAddresses"
+    )
     if needs_ready and not is_ready(cluster.pod):
         problem = problem or f" has no endpoint for the server, because {name} is not ready"
     if problem:
         return failed(f"service {spec.name}{problem}", _to_route(spec, cluster))
     if service["spec"].get("clusterIP") == "None":
         evidence = "is headless, so clients keep using the address of a deleted pod"
-        do = _describe(cluster, "Service", "service", spec.name)
-        return warned(f"service {spec.name} {evidence}", do)
+        next_step = _describe(cluster, "Service", "service", spec.name)
+        return warned(f"service {spec.name} {evidence}", next_step)
     if is_proxied:
         return _proxy(spec, backend, _describe(cluster, "proxy", str(proxy)))
-    evidence = f"service {spec.name} routes to port {wanted} of {name}"
+    evidence = f"service {spec.name} routes to port {expected_port} of {name}"
     if metadata.has_proxy(spec) and is_direct:
         evidence += ", but not yet through the proxy from sturdis.yaml"
     elif metadata.has_proxy(spec):
@@ -392,7 +394,7 @@ def _to_route(spec: Spec, cluster: ClusterFacts) -> str:
     )
 
 
-def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:
+def _misrouting(service: Manifest, pod: Manifest, expected_port: int) -> str:
     """Return why the Service does not route the port to the pod, or "" if it does.
 
     The text is meant to be appended to the Service's name.
@@ -401,37 +403,37 @@ def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:
         selector = describe_selector({"matchLabels": service["spec"].get("selector")})
         return f": its selector {selector} does not match the pod's labels"
     ports = service["spec"].get("ports", ())
-    port = next((port for port in ports if port["port"] == wanted), None)
+    port = next((port for port in ports if port["port"] == expected_port), None)
     if port is None:
-        return f" has no port {wanted}"
-    if pod_port(pod, port.get("targetPort", wanted)) != wanted:
-        return f": port {wanted} routes to port {port.get('targetPort')} of the pod"
+        return f" has no port {expected_port}"
+    if pod_port(pod, port.get("targetPort", expected_port)) != expected_port:
+        return f": port {expected_port} routes to port {port.get('targetPort')} of the pod"
     return ""
 
 
-def _proxy(spec: Spec, workload: Manifest, do: str) -> Judgement:
-    ready, wanted = manifests.ready_pods(workload)
-    wanted = wanted if spec.proxy.every_node else spec.proxy.replicas
-    evidence = f"service {spec.name} routes to the proxy, which has {ready} of {wanted} pods ready"
+def _proxy(spec: Spec, workload: Manifest, next_step: str) -> Judgement:
+    ready, desired = manifests.ready_pods(workload)
+    desired = desired if spec.proxy.every_node else spec.proxy.replicas
+    evidence = f"service {spec.name} routes to the proxy, which has {ready} of {desired} pods ready"
     if ready == 0:
-        return failed(evidence, do)
-    if ready < wanted and spec.proxy.every_node:
+        return failed(evidence, next_step)
+    if ready < desired and spec.proxy.every_node:
         evidence += ". Clients on the other nodes cannot connect"
-    return warned(evidence, do) if ready < wanted else passed(evidence)
+    return warned(evidence, next_step) if ready < desired else passed(evidence)
 
 
 def _placement(_spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
-    show = step(
+    inspect_step = step(
         "check which nodes the pods run on", cluster.commands.kubectl("get", "pods", "-o", "wide")
     )
-    nodes = known(cluster.nodes, show)
-    if crowded := placement.quorum_on_one_node(nodes, cluster.commands):
-        return warned(*crowded)
+    nodes = known(cluster.nodes, inspect_step)
+    if warning := placement.quorum_on_one_node(nodes, cluster.commands):
+        return warned(*warning)
     evidence = ", ".join(f"{pod} on {node}" for pod, node in nodes.items())
     if len(nodes) < metadata.SERVERS:
         return unknown(
-            f"only {len(nodes)} of {metadata.SERVERS} pods are scheduled on a node", show
+            f"only {len(nodes)} of {metadata.SERVERS} pods are scheduled on a node", inspect_step
         )
     return passed(evidence)
 
@@ -444,23 +446,23 @@ def _address(spec: Spec, facts: ServerFacts) -> Judgement:
     ping = cluster.commands.kubectl(
         "exec", pod, "-c", "redis", "--", "redis-cli", "-h", host, *port, "ping"
     )
-    do = step("test the address from the server's pod", ping)
-    from_other, from_own = cluster.from_another_pod, cluster.from_its_own_pod
-    if isinstance(from_other, Unseen):
+    next_step = step("test the address from the server's pod", ping)
+    peer_ping, local_ping = cluster.from_another_pod, cluster.from_its_own_pod
+    if isinstance(peer_ping, Unseen):
         reply = (
-            f". From the server's own pod, {host} answers: {from_own.reply}"
-            if isinstance(from_own, PingFromPod)
+            f". From the server's own pod, {host} answers: {local_ping.reply}"
+            if isinstance(local_ping, PingFromPod)
             else ""
         )
-        if from_other != NOT_TRIED:
-            return unknown(from_other.reason + reply, do)
+        if peer_ping != NOT_TRIED:
+            return unknown(peer_ping.reason + reply, next_step)
         verify = cluster.commands.sturdis("verify")
         advice = step("run the checks without --read-only, which starts a test pod", verify)
-        return not_applicable(from_other.reason + reply, advice)
-    where = f"{host} ({from_other.resolved})" if from_other.resolved else host
-    if from_other.reply.startswith(ANSWERS):
-        return passed(f"{where} answers another pod: {from_other.reply}")
-    return failed(f"PING from another pod to {where}: {from_other.reply}", do)
+        return not_applicable(peer_ping.reason + reply, advice)
+    where = f"{host} ({peer_ping.resolved})" if peer_ping.resolved else host
+    if peer_ping.reply.startswith(ANSWERS):
+        return passed(f"{where} answers another pod: {peer_ping.reply}")
+    return failed(f"PING from another pod to {where}: {peer_ping.reply}", next_step)
 
 
 PLACEMENT = Check(

@@ -17,7 +17,7 @@ def implies_loss(check: str, facts: ServerFacts) -> bool:
         return isinstance(facts.restarted, Restarted)
     if check == "memory.policy":
         # Nothing is evicted without a limit, and volatile-* policies evict locks but not jobs.
-        info = facts.seen_info
+        info = facts.info_or_empty
         is_limited = replies.number(info, "maxmemory") > 0
         return is_limited and info.get("maxmemory_policy", "").startswith("allkeys-")
     return check in _ALWAYS

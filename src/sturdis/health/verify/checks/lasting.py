@@ -43,14 +43,14 @@ def _folder(_spec: Spec, facts: ServerFacts) -> Judgement:
     if _is_directory_deleted(facts):
         return _deleted_directory()
     all_neighbours = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
-    sharing = rivals(facts)
-    for neighbour in sharing:
+    other_servers = rivals(facts)
+    for neighbour in other_servers:
         if neighbour.files:
             files = " and ".join(neighbour.files)
             return failed(f"{neighbour.name} writes the same files: {files}", _to_own_folder(facts))
-    if sharing:
+    if other_servers:
         evidence = (
-            f"{sharing[0].name} runs in the same directory, and does not report which files it "
+            f"{other_servers[0].name} runs in the same directory, and does not report which files it "
             "writes"
         )
         return warned(evidence, _to_own_folder(facts))
@@ -91,24 +91,27 @@ def _deleted_directory() -> Judgement:
 
 def _require_folder(facts: ServerFacts) -> None:
     """Raise `UndecidedError` unless the server reports its data directory."""
-    show = show_setting(facts, "dir")
+    inspect_step = show_setting(facts, "dir")
     reason = hidden_settings(facts)
     if reason and not (isinstance(facts.config, Mapping) and "dir" in facts.config):
-        raise UndecidedError(not_applicable(f"the data directory is unknown: {reason}", show))
-    known(facts.config, show)
+        raise UndecidedError(
+            not_applicable(f"the data directory is unknown: {reason}", inspect_step)
+        )
+    known(facts.config, inspect_step)
 
 
 def _started_otherwise(spec: Spec, facts: ServerFacts) -> Judgement | None:
     """Return an unknown result if the pod's startup may not match the config, else None."""
     if facts.guarded or facts.cluster is None:
         return None
-    do = "redeploy from sturdis.yaml (see cluster.drift for the differences)"
+    advice = "redeploy from sturdis.yaml (see cluster.drift for the differences)"
     if metadata.is_plain(spec):
         if objects.runs_rendered_command(facts.cluster.wanted, facts.cluster.pod):
             return None
-        return unknown("the pod's command does not match sturdis.yaml", do)
+        return unknown("the pod's command does not match sturdis.yaml", advice)
     return unknown(
-        "the pod's start script does not match sturdis.yaml, or its ConfigMap cannot be read", do
+        "the pod's start script does not match sturdis.yaml, or its ConfigMap cannot be read",
+        advice,
     )
 
 
@@ -139,15 +142,15 @@ def _to_own_folder(facts: ServerFacts) -> str:
     )
 
 
-def _left_open(facts: ServerFacts, place: str | Unseen) -> Judgement:
+def _left_open(facts: ServerFacts, location: str | Unseen) -> Judgement:
     rewrite = step(
         "rewrite the append-only file before any restart, and repeat until this check passes",
         facts.commands.redis("bgrewriteaof"),
     )
-    if isinstance(place, Unseen):
-        return unknown(f"the append-only file could not be read: {place.reason}", rewrite)
+    if isinstance(location, Unseen):
+        return unknown(f"the append-only file could not be read: {location.reason}", rewrite)
     return failed(
-        f"{place} has no EXEC",
+        f"{location} has no EXEC",
         rewrite,
         problem="do not restart: the append-only file has an unfinished transaction",
         why="A restart can lose later writes, or run finished jobs again. The data in memory is "
@@ -171,8 +174,8 @@ def _loaded(spec: Spec, facts: ServerFacts) -> Judgement:
             ),
         )
     if has_our_file(facts):
-        guarded = passed("the startup AOF check stops the server from starting without its data")
-        return _started_otherwise(spec, facts) or guarded
+        success = passed("the startup AOF check stops the server from starting without its data")
+        return _started_otherwise(spec, facts) or success
     machine = known(facts.machine, show_setting(facts, "dir"))
     _require_folder(facts)
     old_snapshot = known(machine.old_snapshot, _run_as_root(facts))
@@ -186,7 +189,7 @@ def _loaded(spec: Spec, facts: ServerFacts) -> Judgement:
         steps(
             step(
                 "back up the snapshot now, because the next snapshot overwrites it",
-                old_snapshot.keep,
+                old_snapshot.backup_command,
             ),
             (
                 "to recover its keys, stop the server and move the append-only file to another "
@@ -200,8 +203,8 @@ def _loaded(spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _append_only(spec: Spec, facts: ServerFacts) -> Judgement:
     require_append_only(facts)
-    if judgement := _judge_by_startup(spec, facts):
-        return _judge_hidden_changes(facts) or judgement
+    if result := _judge_by_startup(spec, facts):
+        return _judge_hidden_changes(facts) or result
     if is_on_since_start(facts):
         return passed("the append-only file has been on since the server started")
     inspect, verify = facts.commands.redis("info", "persistence"), facts.commands.sturdis("verify")
@@ -221,10 +224,10 @@ def _append_only(spec: Spec, facts: ServerFacts) -> Judgement:
     if "appendonly" not in _unsaved(facts):
         file = info(facts, "config_file")
         return passed(f"{file} has `appendonly yes`, although the start command could override it")
-    were = "were" if facts.changes.is_certain else "may have been"
+    verb = "were" if facts.changes.is_certain else "may have been"
     return warned(
         (
-            f"settings {were} changed since the server started, and the changes may not be in its "
+            f"settings {verb} changed since the server started, and the changes may not be in its "
             "configuration"
         ),
         _advice_to_persist(facts),
@@ -247,8 +250,8 @@ def _judge_hidden_changes(facts: ServerFacts) -> Judgement | None:
 
 def _settings(spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
-    if judgement := _judge_by_startup(spec, facts):
-        return judgement
+    if result := _judge_by_startup(spec, facts):
+        return result
     inspect = show_info(facts, "commandstats")
     if "maxmemory-policy" not in _protective_settings(facts):
         return not_applicable(
@@ -261,16 +264,16 @@ def _settings(spec: Spec, facts: ServerFacts) -> Judgement:
             "before Redis 7.0, the statistics do not distinguish CONFIG SET from CONFIG GET",
             inspect,
         )
-    changed = (
+    summary = (
         "settings were changed at runtime"
         if facts.changes.counted
         else "settings may have been changed at runtime"
     )
     if facts.changes.counted and facts.changes.is_role_only:
-        changed = "the server's role was changed, for example by a failover"
+        summary = "the server's role was changed, for example by a failover"
     return warned(
         (
-            f"{changed}. Sturdis cannot tell which settings will survive a restart, because "
+            f"{summary}. Sturdis cannot tell which settings will survive a restart, because "
             "command-line options override the configuration file"
         ),
         _advice_to_persist(facts),
@@ -304,14 +307,16 @@ def _advice_to_snapshot(facts: ServerFacts) -> str:
         )
     if not isinstance(facts.info, Unseen) and wrote_snapshot(facts.info):
         return step(purpose, command)
-    old = facts.machine.old_snapshot if isinstance(facts.machine, Machine) else NotVisible("")
-    if isinstance(old, NotVisible):
+    old_snapshot = (
+        facts.machine.old_snapshot if isinstance(facts.machine, Machine) else NotVisible("")
+    )
+    if isinstance(old_snapshot, NotVisible):
         return (
             f"{purpose}. First check that the data directory has no snapshot with other data, "
             "which would be overwritten"
         )
-    if old is not None:
-        command = f"{old.keep} && {command}"
+    if old_snapshot is not None:
+        command = f"{old_snapshot.backup_command} && {command}"
     return step(purpose, command)
 
 
@@ -327,8 +332,8 @@ def _judge_by_startup(spec: Spec, facts: ServerFacts) -> Judgement | None:
     if is_dragonfly(facts):
         return not_applicable("Dragonfly does not report whether settings were changed", inspect)
     if has_our_file(facts):
-        as_specified = passed("the server starts with the settings from sturdis.yaml")
-        return _started_otherwise(spec, facts) or as_specified
+        success = passed("the server starts with the settings from sturdis.yaml")
+        return _started_otherwise(spec, facts) or success
     if facts.changes.counted and not facts.changes.made:
         return passed("no setting was changed since the server started")
     if _is_rendered(facts):
@@ -373,11 +378,13 @@ def _protective_settings(facts: ServerFacts) -> Mapping[str, str]:
         del values["appendonly"]
     if config.get("enable-protected-configs") == "no":  # CONFIG SET cannot have changed `dir`
         del values["dir"]
-    harmful = ("no", "0")
+    disabled_values = ("no", "0")
     return {
         name: value
         for name, value in values.items()
-        if value and value not in harmful and (name != "maxmemory-policy" or value == "noeviction")
+        if value
+        and value not in disabled_values
+        and (name != "maxmemory-policy" or value == "noeviction")
     }
 
 

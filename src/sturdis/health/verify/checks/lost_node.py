@@ -26,34 +26,39 @@ BY_HAND = "if a node fails, move the pod manually (see docs/failures.md#node-fai
 def _lost_node(spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
     seconds, limit = _eviction_seconds(cluster.pod), spec.pod.lost_node_seconds or 0
-    evicted = f"the pod is evicted from an unreachable node after {seconds}s"
+    eviction_note = f"the pod is evicted from an unreachable node after {seconds}s"
     if seconds is None or seconds > limit:
-        live = "the pod is never evicted from an unreachable node" if seconds is None else evicted
-        return failed(f"{live}, but sturdis.yaml specifies {limit}s", redeploy(cluster))
+        actual = (
+            "the pod is never evicted from an unreachable node"
+            if seconds is None
+            else eviction_note
+        )
+        return failed(f"{actual}, but sturdis.yaml specifies {limit}s", redeploy(cluster))
     if reason := _why_not_longhorn(cluster):
         return unknown(
-            f"{evicted}. Sturdis cannot tell whether it then moves to another node: {reason}",
+            f"{eviction_note}. Sturdis cannot tell whether it then moves to another node: {reason}",
             BY_HAND,
         )
-    show = cluster.commands.kubectl(
+    get_command = cluster.commands.kubectl(
         "get", longhorn.RESOURCE, longhorn.POLICY, namespace=longhorn.NAMESPACE
     )
     setting = known(
-        cluster.node_down_policy, step(f"check that the policy is {longhorn.STATEFUL_SETS}", show)
+        cluster.node_down_policy,
+        step(f"check that the policy is {longhorn.STATEFUL_SETS}", get_command),
     )
     policy = setting.get("value") or longhorn.NOTHING
     evidence = f"Longhorn's {longhorn.POLICY} is {policy}"
     if policy in (longhorn.STATEFUL_SETS, longhorn.BOTH):
-        notes = (f"{evicted}, and {evidence}", capitalized(_client_notice(spec, cluster)))
+        notes = (f"{eviction_note}, and {evidence}", capitalized(_client_notice(spec, cluster)))
         return passed(". ".join(filter(None, notes)))
     # Keep the policy's effect on Deployments: other workloads may rely on it.
-    wanted = longhorn.BOTH if policy == longhorn.DEPLOYMENTS else longhorn.STATEFUL_SETS
+    desired_policy = longhorn.BOTH if policy == longhorn.DEPLOYMENTS else longhorn.STATEFUL_SETS
     patch = cluster.commands.kubectl(
         "patch", longhorn.RESOURCE, longhorn.POLICY, "--type", "merge",
-        "--patch", json.dumps({"value": wanted}), namespace=setting["metadata"]["namespace"],
+        "--patch", json.dumps({"value": desired_policy}), namespace=setting["metadata"]["namespace"],
     )  # fmt: skip
     return failed(
-        f"{evicted}, but is not moved, because {evidence}",
+        f"{eviction_note}, but is not moved, because {evidence}",
         step(
             (
                 "change the policy. This affects the whole cluster: Longhorn then moves every "

@@ -64,12 +64,12 @@ def judge(row: Check, spec: Spec, facts: ServerFacts) -> Judgement:
     if row.id in OF_THE_FILE and provider.persistence != "file":
         return _left_to(provider, f"{provider.name} has no append-only file")
     override = _PROVIDER_JUDGES.get(row.id)
-    judgement = (override and override(provider, facts)) or row.judge(spec, facts)
-    if row.id in OF_THE_FILE and judgement.verdict in (Verdict.FAIL, Verdict.WARN):
+    result = (override and override(provider, facts)) or row.judge(spec, facts)
+    if row.id in OF_THE_FILE and result.verdict in (Verdict.FAIL, Verdict.WARN):
         return replace(
-            judgement, do=f"contact {provider.name} support, because the provider manages the disk"
+            result, do=f"contact {provider.name} support, because the provider manages the disk"
         )
-    return judgement
+    return result
 
 
 def _left_to(provider: Provider, reason: str) -> Judgement:
@@ -91,14 +91,14 @@ def _durability(provider: Provider, facts: ServerFacts) -> Judgement:
     if not replicas:
         return failed(
             f"{no_aof}, and no replica is connected",
-            steps(provider.more_durable, AUTO_RESTORE),
+            steps(provider.persistence_advice, AUTO_RESTORE),
             problem="one node has the only copy of the jobs",
             why="If that node fails or is replaced, you lose every job since the last snapshot, "
             "or all jobs if there is no snapshot.",
         )
     evidence = f"{no_aof}. The data is copied to {counted(replicas, 'replica')}"
     if provider.persistence == "file":
-        return warned(evidence, provider.more_durable)
+        return warned(evidence, provider.persistence_advice)
     return not_applicable(
         evidence, "keep backups too, because a failover can lose the most recent writes"
     )
@@ -113,8 +113,8 @@ def _release(provider: Provider, facts: ServerFacts) -> Judgement:
     version = info(facts, f"{product}_version")
     release = servers.release_of(product, version)
     if release is not None and release.version < OLDEST_FOR_BULLMQ:
-        newer = may_empty(f"choose a newer engine version at {provider.name}")
-        return warned(f"{release} is older than BullMQ recommends", newer)
+        upgrade_advice = may_empty(f"choose a newer engine version at {provider.name}")
+        return warned(f"{release} is older than BullMQ recommends", upgrade_advice)
     return not_applicable(
         f"{provider.name} reports {product} {version}, and applies its own patches",
         f"apply the updates that {provider.name} offers",
@@ -186,31 +186,31 @@ def offered(do: str, facts: ServerFacts) -> str:
 
 def _without(lines: Sequence[str], command: str) -> list[str]:
     """Remove the lines that run a command, and any heading left without commands."""
-    kept: list[str] = []
-    for line, following in pairwise((*lines, "")):
+    kept_lines: list[str] = []
+    for line, next_line in pairwise((*lines, "")):
         if command not in line:
-            kept.append(line)
+            kept_lines.append(line)
             continue
-        is_last = line.startswith(COMMAND_INDENT) and not following.startswith(COMMAND_INDENT)
-        if is_last and kept and not kept[-1].startswith(COMMAND_INDENT):
-            kept.pop()
-    return kept
+        is_last = line.startswith(COMMAND_INDENT) and not next_line.startswith(COMMAND_INDENT)
+        if is_last and kept_lines and not kept_lines[-1].startswith(COMMAND_INDENT):
+            kept_lines.pop()
+    return kept_lines
 
 
 def has_quota(facts: ServerFacts) -> bool:
     """Return whether the server reports a storage quota."""
-    return replies.number(facts.seen_info, STORAGE_LIMIT) > 0
+    return replies.number(facts.info_or_empty, STORAGE_LIMIT) > 0
 
 
 def _storage(_spec: Spec, facts: ServerFacts) -> Judgement:
     stored, limit = number(facts, STORED), number(facts, STORAGE_LIMIT)
-    share = percent(stored, limit)
-    evidence = f"{human_bytes(stored)} of {human_bytes(limit)} stored ({share:.0f}%)"
+    used_percent = percent(stored, limit)
+    evidence = f"{human_bytes(stored)} of {human_bytes(limit)} stored ({used_percent:.0f}%)"
     if stored >= limit:
         return failed(evidence, free_storage(facts.commands))
-    if share > USED_WARN:
-        nearly = "the plan's quota is nearly used up"
-        return Judgement(Verdict.WARN, evidence, free_storage(facts.commands), nearly)
+    if used_percent > USED_WARN:
+        headline = "the plan's quota is nearly used up"
+        return Judgement(Verdict.WARN, evidence, free_storage(facts.commands), headline)
     return passed(evidence)
 
 

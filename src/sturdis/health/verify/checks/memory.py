@@ -68,14 +68,14 @@ LEAVE_CACHE = (
 
 
 def _policy(spec: Spec, facts: ServerFacts) -> Judgement:
-    judgement = expect(
+    result = expect(
         facts, "maxmemory-policy", "noeviction", accept=lambda value: value == "noeviction"
     )
-    if judgement.verdict is Verdict.FAIL and is_cache(facts):
-        return failed(f"{judgement.seen}. {capitalized(NO_QUEUE)}", LEAVE_CACHE)
-    if judgement.verdict is not Verdict.FAIL:
-        return judgement
-    return failed(judgement.seen, stop_evictions(spec, facts))
+    if result.verdict is Verdict.FAIL and is_cache(facts):
+        return failed(f"{result.seen}. {capitalized(NO_QUEUE)}", LEAVE_CACHE)
+    if result.verdict is not Verdict.FAIL:
+        return result
+    return failed(result.seen, stop_evictions(spec, facts))
 
 
 def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
@@ -83,33 +83,35 @@ def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
 
     A full server needs free memory first, or it would start rejecting writes.
     """
-    info = facts.seen_info
+    info = facts.info_or_empty
     limit = replies.number(info, "maxmemory")
     used = replies.counted_memory(info)
     policy = {"maxmemory-policy": "noeviction"}
     if not limit or percent(used, limit) <= USED_WARN:
         return change(facts, policy)
-    higher = _highest_limit(spec, facts)
+    new_limit = _highest_limit(spec, facts)
     # A volatile-* policy evicts only keys with a TTL, that is, a cache. With noeviction the cache
     # would fill any higher limit, and then jobs would be refused.
-    spares_jobs = info.get("maxmemory_policy", "").startswith("volatile-")
-    has_room = higher > limit and percent(bytes_in_use(facts), higher) <= USED_WARN
-    if has_room and not spares_jobs:
+    is_volatile_policy = info.get("maxmemory_policy", "").startswith("volatile-")
+    has_headroom = new_limit > limit and percent(bytes_in_use(facts), new_limit) <= USED_WARN
+    if has_headroom and not is_volatile_policy:
         return steps(
-            change(facts, {"maxmemory": str(higher)} | policy),
+            change(facts, {"maxmemory": str(new_limit)} | policy),
             (
                 "move any cached keys to a separate server soon. Without eviction, they will "
                 "fill the higher limit too"
             ),
         )
-    grow = more_room(facts, restarting(facts, "give the server more memory and raise maxmemory"))
+    resize_advice = more_room(
+        facts, restarting(facts, "give the server more memory and raise maxmemory")
+    )
     return steps(
         (
             f"make room before you change the policy. {human_bytes(used)} of "
             f"{human_bytes(limit)} is in use, and a full server rejects writes if it cannot "
             "evict keys"
         ),
-        f"either move the cache to a separate server, or {grow}",
+        f"either move the cache to a separate server, or {resize_advice}",
         step(
             "then run the checks again to see how to change the policy",
             facts.commands.sturdis("verify"),
@@ -120,9 +122,9 @@ def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
 def _maxmemory(spec: Spec, facts: ServerFacts) -> Judgement:
     value = setting(facts, "maxmemory")
     if value == "0":
-        fitting = round_limit(usable_memory(facts) * specs.MAXMEMORY_PERCENT // 100)
-        wanted = specs.maxmemory(spec) if facts.has_spec else fitting
-        return failed("maxmemory 0", limit_memory(facts, wanted))
+        safe_limit = round_limit(usable_memory(facts) * specs.MAXMEMORY_PERCENT // 100)
+        desired_limit = specs.maxmemory(spec) if facts.has_spec else safe_limit
+        return failed("maxmemory 0", limit_memory(facts, desired_limit))
     size = f" ({human_bytes(int(value))})" if value.isdecimal() else ""
     return passed(f"maxmemory {value}{size}")
 
@@ -131,23 +133,23 @@ def _used(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
     limit = memory_limit(facts)
     if is_dragonfly(facts):
-        share, evidence = _used_by_dragonfly(facts, limit)
+        used_percent, evidence = _used_by_dragonfly(facts, limit)
     else:
         used = number(facts, "used_memory")
         # A provider's INFO may lack the field; counting those buffers errs on the safe side.
         if facts.provider is None or "mem_not_counted_for_evict" in known(facts.info, ""):
             used -= number(facts, "mem_not_counted_for_evict")
-        share, evidence = _share_of(used, limit)
-    if share <= USED_WARN:
+        used_percent, evidence = _share_of(used, limit)
+    if used_percent <= USED_WARN:
         return passed(evidence)
     doctor = facts.commands.sturdis("doctor")
-    higher = f"raise {_limit_name(facts)}"
+    raise_step = f"raise {_limit_name(facts)}"
     is_set_live = not (facts.has_spec or hidden_settings(facts))
-    do = steps(
+    advice = steps(
         step("find out what uses the memory, and how to free some", doctor),
-        f"or {more_room(facts, higher if is_set_live else restarting(facts, higher))}",
+        f"or {more_room(facts, raise_step if is_set_live else restarting(facts, raise_step))}",
     )
-    return failed(evidence, do) if share > USED_FAIL else warned(evidence, do)
+    return failed(evidence, advice) if used_percent > USED_FAIL else warned(evidence, advice)
 
 
 def _limit_name(facts: ServerFacts) -> str:
@@ -155,8 +157,8 @@ def _limit_name(facts: ServerFacts) -> str:
 
 
 def _share_of(used: int, limit: int) -> tuple[float, str]:
-    share = percent(used, limit)
-    return share, f"{human_bytes(used)} of {human_bytes(limit)} used ({share:.0f}%)"
+    used_percent = percent(used, limit)
+    return used_percent, f"{human_bytes(used)} of {human_bytes(limit)} used ({used_percent:.0f}%)"
 
 
 def _used_by_dragonfly(facts: ServerFacts, limit: int) -> tuple[float, str]:
@@ -164,16 +166,16 @@ def _used_by_dragonfly(facts: ServerFacts, limit: int) -> tuple[float, str]:
 
     It refuses writes at maxmemory and also at an RSS limit, so a high RSS counts too.
     """
-    share, evidence = _share_of(number(facts, "used_memory"), limit)
+    used_percent, evidence = _share_of(number(facts, "used_memory"), limit)
     config = facts.config if isinstance(facts.config, Mapping) else {}
     if (ratio := float(config.get(RESIDENT_RATIO, "0"))) > 0:
-        resident, of_limit = _share_of(number(facts, "used_memory_rss"), int(limit * ratio))
-        if resident > max(share, USED_WARN):
-            share = resident
-            evidence += f". Resident memory: {of_limit}, with {RESIDENT_RATIO} {ratio:g}"
-    if refused := replies.number(known(facts.info, ""), "oom_rejections"):
-        evidence += f". Writes rejected since the server started: {refused}"
-    return share, evidence
+        resident, rss_evidence = _share_of(number(facts, "used_memory_rss"), int(limit * ratio))
+        if resident > max(used_percent, USED_WARN):
+            used_percent = resident
+            evidence += f". Resident memory: {rss_evidence}, with {RESIDENT_RATIO} {ratio:g}"
+    if rejected_writes := replies.number(known(facts.info, ""), "oom_rejections"):
+        evidence += f". Writes rejected since the server started: {rejected_writes}"
+    return used_percent, evidence
 
 
 def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -181,13 +183,13 @@ def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
     maxmemory = memory_limit(facts)
     limit, limited_by = _limit(facts)
     peak = max(maxmemory, number(facts, "used_memory_rss"))
-    share = percent(peak, limit)
+    used_percent = percent(peak, limit)
     evidence = (
         f"maxmemory is {human_bytes(maxmemory)} and resident memory is "
-        f"{human_bytes(number(facts, 'used_memory_rss'))}. The larger value is {share:.0f}% of "
+        f"{human_bytes(number(facts, 'used_memory_rss'))}. The larger value is {used_percent:.0f}% of "
         f"the {human_bytes(limit)} available ({limited_by})"
     )
-    if share <= LARGEST_SHARE:
+    if used_percent <= LARGEST_SHARE:
         # INFO shows host memory, not the container limit, so passing needs the machine facts.
         known(
             facts.machine,
@@ -197,26 +199,29 @@ def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
             ),
         )
         return passed(evidence)
-    wanted = limit * specs.MAXMEMORY_PERCENT // 100
-    do = limit_memory(facts, wanted if facts.has_spec else round_limit(wanted))
-    if maxmemory <= wanted:
-        do = steps(
+    desired_limit = limit * specs.MAXMEMORY_PERCENT // 100
+    advice = limit_memory(facts, desired_limit if facts.has_spec else round_limit(desired_limit))
+    if maxmemory <= desired_limit:
+        advice = steps(
             step(
                 "the server holds more memory than its data needs. Release it",
                 facts.commands.redis("memory", "purge"),
             ),
             f"if that does not free enough, {safe_restart(facts)}",
         )
-    return failed(evidence, do) if peak > limit else warned(evidence, do)
+    return failed(evidence, advice) if peak > limit else warned(evidence, advice)
 
 
 def raise_limit(spec: Spec, facts: ServerFacts) -> str:
     """Return advice to raise maxmemory while leaving headroom for a rewrite."""
-    higher = _highest_limit(spec, facts)
-    if higher <= number(facts, "maxmemory") or percent(bytes_in_use(facts), higher) > USED_FAIL:
-        grow = f"give the server more memory, and raise {_limit_name(facts)}"
-        return more_room(facts, restarting(facts, grow))
-    return change(facts, {"maxmemory": str(higher)})
+    new_limit = _highest_limit(spec, facts)
+    if (
+        new_limit <= number(facts, "maxmemory")
+        or percent(bytes_in_use(facts), new_limit) > USED_FAIL
+    ):
+        resize_advice = f"give the server more memory, and raise {_limit_name(facts)}"
+        return more_room(facts, restarting(facts, resize_advice))
+    return change(facts, {"maxmemory": str(new_limit)})
 
 
 def _highest_limit(spec: Spec, facts: ServerFacts) -> int:
@@ -233,8 +238,8 @@ def _highest_limit(spec: Spec, facts: ServerFacts) -> int:
 
 def _limit(facts: ServerFacts) -> tuple[int, str]:
     if isinstance(facts.machine, Machine):
-        show = step("check the memory on the server's machine", "cat /proc/meminfo")
-        return known(facts.machine.memory_limit, show), facts.machine.limited_by
+        inspect_step = step("check the memory on the server's machine", "cat /proc/meminfo")
+        return known(facts.machine.memory_limit, inspect_step), facts.machine.limited_by
     host_memory = number(facts, "total_system_memory")
     return (
         host_memory,
@@ -244,18 +249,22 @@ def _limit(facts: ServerFacts) -> tuple[int, str]:
 
 def _overcommit(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_forks(facts)
-    show = step("check the setting on the server's machine", "sysctl vm.overcommit_memory")
-    machine = known(facts.machine, show)
-    mode = known(machine.overcommit, show)
+    inspect_step = step("check the setting on the server's machine", "sysctl vm.overcommit_memory")
+    machine = known(facts.machine, inspect_step)
+    mode = known(machine.overcommit, inspect_step)
     if mode == ALWAYS_OVERCOMMIT:
         return passed("vm.overcommit_memory 1, so the kernel never refuses a fork")
-    available = known(machine.commit_room if mode == NEVER_OVERCOMMIT else machine.available, show)
+    available = known(
+        machine.commit_room if mode == NEVER_OVERCOMMIT else machine.available, inspect_step
+    )
     resident = number(facts, "used_memory_rss")
     peak = max(resident, number(facts, "maxmemory"))
-    need = 2 * peak - resident  # growth up to maxmemory, plus a fork of that size
-    evidence = f"vm.overcommit_memory {mode}. A fork at maxmemory needs {human_bytes(need)}, "
+    required_bytes = 2 * peak - resident  # growth up to maxmemory, plus a fork of that size
+    evidence = (
+        f"vm.overcommit_memory {mode}. A fork at maxmemory needs {human_bytes(required_bytes)}, "
+    )
     evidence += f"and {human_bytes(available)} is available"
-    if need <= available:
+    if required_bytes <= available:
         return passed(evidence)
     allow = "sysctl -w vm.overcommit_memory=1"
     return warned(evidence, step("allow memory overcommit on the server's machine", allow))
@@ -263,14 +272,14 @@ def _overcommit(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _huge_pages(_spec: Spec, facts: ServerFacts) -> Judgement:
     path = "/sys/kernel/mm/transparent_hugepage/enabled"
-    show = step("check the setting on the server's machine", f"cat {path}")
-    pages = known(known(facts.machine, show).huge_pages, show)
+    inspect_step = step("check the setting on the server's machine", f"cat {path}")
+    pages = known(known(facts.machine, inspect_step).huge_pages, inspect_step)
     if pages != "always":
         return passed(f"transparent huge pages: {pages}")
     if setting(facts, "disable-thp") == "yes":
         return passed("transparent huge pages: always, but the server opts out with disable-thp")
-    do = step("change the setting on the server's machine, as root", f"echo madvise > {path}")
-    return warned("transparent huge pages: always", do)
+    advice = step("change the setting on the server's machine, as root", f"echo madvise > {path}")
+    return warned("transparent huge pages: always", advice)
 
 
 MEMORY = (

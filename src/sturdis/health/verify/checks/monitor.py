@@ -77,10 +77,10 @@ def judge_selection(monitor: Manifest, namespace: str, cluster: ClusterFacts) ->
     ]
     for verdict in (Verdict.PASS, Verdict.UNKNOWN):
         if result := next(
-            (judgement for judgement in results if judgement.verdict is verdict), None
+            (candidate for candidate in results if candidate.verdict is verdict), None
         ):
             return result
-    return failed(units.joined([judgement.seen for judgement in results], SHOWN), results[0].do)
+    return failed(units.joined([candidate.seen for candidate in results], SHOWN), results[0].do)
 
 
 def _judge_prometheus(
@@ -99,14 +99,18 @@ def _judge_prometheus(
     if not matches(selector, monitor["metadata"].get("labels") or {}):
         evidence = f"{name} only selects ServiceMonitors labeled {describe_selector(selector)}"
         apply = cluster.commands.sturdis("apply")
-        do = step("add matching labels to `labels` in sturdis.yaml, then deploy the change", apply)
-        return failed(evidence, do)
+        advice = step(
+            "add matching labels to `labels` in sturdis.yaml, then deploy the change", apply
+        )
+        return failed(evidence, advice)
     namespace_selector = spec.get("serviceMonitorNamespaceSelector")
-    widen = (
+    namespace_advice = (
         f"change the serviceMonitorNamespaceSelector of {name} to include the namespace {namespace}"
     )
     if namespace_selector is None and own_namespace != namespace:
-        return failed(f"{name} only looks for ServiceMonitors in its own namespace", widen)
+        return failed(
+            f"{name} only looks for ServiceMonitors in its own namespace", namespace_advice
+        )
     labels = cluster.namespace_labels
     if isinstance(labels, Unseen) and _keys(namespace_selector or {}) - {NAME_LABEL}:
         show = cluster.commands.kubectl("get", "ns", namespace, "--show-labels", namespace="")
@@ -117,11 +121,13 @@ def _judge_prometheus(
             ),
             step("check the namespace's labels", show),
         )
-    visible = {} if isinstance(labels, Unseen) else labels
-    if namespace_selector and not matches(namespace_selector, {**visible, NAME_LABEL: namespace}):
+    visible_labels = {} if isinstance(labels, Unseen) else labels
+    if namespace_selector and not matches(
+        namespace_selector, {**visible_labels, NAME_LABEL: namespace}
+    ):
         return failed(
             f"{name} only looks in namespaces labeled {describe_selector(namespace_selector)}",
-            widen,
+            namespace_advice,
         )
     return passed(f"{name} selects the ServiceMonitor")
 
@@ -148,8 +154,8 @@ def judge_monitor(spec: Spec, facts: ServerFacts) -> Judgement:
         return not_applicable("sturdis.yaml does not define a ServiceMonitor", enable)
     live = cluster.live[ref]
     if isinstance(live, NotVisible):
-        do = step("install the Prometheus operator, then deploy again", apply)
-        return warned(f"{live.reason}, so Prometheus cannot find the exporter", do)
+        advice = step("install the Prometheus operator, then deploy again", apply)
+        return warned(f"{live.reason}, so Prometheus cannot find the exporter", advice)
     monitor = known_object(live, ref, redeploy(cluster))
     return _follow_monitor(spec, monitor, ref, cluster)
 
@@ -193,11 +199,11 @@ def _monitored_ports(
             name for name in names if pod_port(cluster.pod, ports.get(name, "")) is not None
         ]
         if reachable and selects(service, cluster.pod):
-            monitored = f"{ref} finds port {reachable[0]} of the pod"
-            return passed(f"{monitored} through service {service['metadata']['name']}")
-    shown = ", ".join(service["metadata"]["name"] for service in services)
-    wanted = ", ".join(names) or "(none)"
-    evidence = f"{ref} selects service {shown}, which has no port {wanted} that routes to the pod"
+            summary = f"{ref} finds port {reachable[0]} of the pod"
+            return passed(f"{summary} through service {service['metadata']['name']}")
+    service_names = ", ".join(service["metadata"]["name"] for service in services)
+    port_names = ", ".join(names) or "(none)"
+    evidence = f"{ref} selects service {service_names}, which has no port {port_names} that routes to the pod"
     return failed(evidence, redeploy(cluster))
 
 
@@ -206,7 +212,7 @@ def pod_port(pod: Manifest, port: int | str) -> int | None:
     if isinstance(port, int):
         return port
     for container in pod["spec"]["containers"]:
-        for exposed in container.get("ports", ()):
-            if exposed.get("name") == port:
-                return int(exposed["containerPort"])
+        for container_port in container.get("ports", ()):
+            if container_port.get("name") == port:
+                return int(container_port["containerPort"])
     return None

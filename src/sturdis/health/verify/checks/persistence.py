@@ -46,26 +46,24 @@ def _appendonly(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
     if is_dragonfly(facts):
         return _only_snapshots(facts)
-    judgement = expect(facts, "appendonly", "yes", accept=lambda value: value == "yes")
-    if judgement.verdict is not Verdict.FAIL:
-        return judgement
+    result = expect(facts, "appendonly", "yes", accept=lambda value: value == "yes")
+    if result.verdict is not Verdict.FAIL:
+        return result
     if isinstance(facts.machine, Machine) and facts.machine.unloaded_file:
         unloaded = (
             f"The server did not load {facts.machine.unloaded_file}, which may contain any "
             "missing jobs"
         )
-        return failed(f"{judgement.seen}. {unloaded}", judgement.do)
+        return failed(f"{result.seen}. {unloaded}", result.do)
     if isinstance(facts.config, Mapping) and facts.config.get("save") == "":
         no_snapshots = "Snapshots are off too, so any restart loses all data"
-        return failed(f"{judgement.seen}. {no_snapshots}", judgement.do)
+        return failed(f"{result.seen}. {no_snapshots}", result.do)
     if hidden_settings(facts):
         replicas = number(facts, "connected_slaves")
         if replicas:
-            evidence = (
-                f"{judgement.seen}. The data is copied to {units.counted(replicas, 'replica')}"
-            )
-            return warned(evidence, judgement.do)
-    return judgement
+            evidence = f"{result.seen}. The data is copied to {units.counted(replicas, 'replica')}"
+            return warned(evidence, result.do)
+    return result
 
 
 def _only_snapshots(facts: ServerFacts) -> Judgement:
@@ -99,15 +97,17 @@ def _only_snapshots(facts: ServerFacts) -> Judgement:
 
 
 def _appendfsync(spec: Spec, facts: ServerFacts) -> Judgement:
-    wanted = spec.persistence.fsync
-    strong_enough = FSYNC_STRENGTH[FSYNC_STRENGTH.index(wanted) :]
+    desired_policy = spec.persistence.fsync
+    accepted_policies = FSYNC_STRENGTH[FSYNC_STRENGTH.index(desired_policy) :]
     if hidden_settings(facts):
         require_append_only(facts)
-    judgement = expect(facts, "appendfsync", wanted, accept=lambda value: value in strong_enough)
-    if judgement.verdict is Verdict.PASS and setting(facts, "appendonly") != "yes":
-        do = "turn on the append-only file first (see persistence.appendonly)"
-        return not_applicable("the append-only file is off", do)
-    return judgement
+    result = expect(
+        facts, "appendfsync", desired_policy, accept=lambda value: value in accepted_policies
+    )
+    if result.verdict is Verdict.PASS and setting(facts, "appendonly") != "yes":
+        advice = "turn on the append-only file first (see persistence.appendonly)"
+        return not_applicable("the append-only file is off", advice)
+    return result
 
 
 def _last_snapshot(facts: ServerFacts) -> Judgement:
@@ -213,23 +213,23 @@ def _fsync(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _disk(_spec: Spec, facts: ServerFacts) -> Judgement:
-    show = step(
+    inspect_step = step(
         "run `df -h` for the data directory on the server's machine. To find the directory",
         facts.commands.redis("config", "get", "dir"),
     )
     require_append_only(facts)
-    free = known(known(facts.machine, show).disk_free, show)
+    free = known(known(facts.machine, inspect_step).disk_free, inspect_step)
     aof_size = number(facts, "aof_current_size")
-    need = max(number(facts, "aof_base_size"), number(facts, "used_memory_dataset"))
+    required_bytes = max(number(facts, "aof_base_size"), number(facts, "used_memory_dataset"))
     evidence = (
         f"{units.human_bytes(free)} free. The append-only file uses "
-        f"{units.human_bytes(aof_size)}, and a rewrite needs up to {units.human_bytes(need)} more"
+        f"{units.human_bytes(aof_size)}, and a rewrite needs up to {units.human_bytes(required_bytes)} more"
     )
-    do = steps("free up disk space, or enlarge the disk", show)
-    if free < need:
-        return failed(evidence, do)
-    if free < REWRITES_OF_SPACE * need:
-        return warned(evidence, do)
+    advice = steps("free up disk space, or enlarge the disk", inspect_step)
+    if free < required_bytes:
+        return failed(evidence, advice)
+    if free < REWRITES_OF_SPACE * required_bytes:
+        return warned(evidence, advice)
     return passed(evidence)
 
 
@@ -247,11 +247,11 @@ def _restart(_spec: Spec, facts: ServerFacts) -> Judgement:
     if isinstance(result, Refused):
         return failed(result.reason, show_info(facts), problem="the restart test did not complete")
     if result.read != result.written:
-        lost = (
+        evidence = (
             f"wrote {result.written!r} to the test key {result.marker}, but read {result.read!r} "
             "after the restart"
         )
-        return failed(lost, show_info(facts, "persistence"))
+        return failed(evidence, show_info(facts, "persistence"))
     downtime = f"The server was down for {result.downtime_milliseconds:.0f}ms"
     return passed(f"the test key {result.marker} survived. {downtime}")
 

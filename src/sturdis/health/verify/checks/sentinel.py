@@ -29,8 +29,10 @@ _NO_MASTER = "no sentinel reports a master"
 
 def _sentinel_facts(facts: ServerFacts) -> SentinelFacts:
     if facts.sentinels is None:
-        do = step("pass the address of a sentinel", f"{sturdis()} verify redis://SENTINEL:26379")
-        raise UndecidedError(not_applicable("no sentinel was found", do))
+        advice = step(
+            "pass the address of a sentinel", f"{sturdis()} verify redis://SENTINEL:26379"
+        )
+        raise UndecidedError(not_applicable("no sentinel was found", advice))
     return facts.sentinels
 
 
@@ -38,30 +40,30 @@ def _sentinel_command(facts: ServerFacts, subcommand: str) -> str:
     """Return the shell command that sends a SENTINEL subcommand to the first sentinel."""
     group = _sentinel_facts(facts)
     address = group.sentinels[0].address
-    words = ("sentinel", subcommand, group.master_name)
+    sentinel_args = ("sentinel", subcommand, group.master_name)
     if facts.cluster is not None:
-        arguments = ("redis-cli", "-p", str(SENTINEL_PORT), *words)
+        arguments = ("redis-cli", "-p", str(SENTINEL_PORT), *sentinel_args)
         return facts.cluster.commands.kubectl("exec", address, "-c", "sentinel", "--", *arguments)
-    return replace(facts.commands, address=address).redis(*words)
+    return replace(facts.commands, address=address).redis(*sentinel_args)
 
 
 def _master(_spec: Spec, facts: ServerFacts) -> Judgement:
     group = _sentinel_facts(facts)
     masters = {view.master for view in group.sentinels if view.master}
-    ask = _sentinel_command(facts, "master")
-    show = step("ask a sentinel for the master", ask)
+    command = _sentinel_command(facts, "master")
+    inspect_step = step("ask a sentinel for the master", command)
     if not masters:
-        return unknown(_NO_MASTER, show)
+        return unknown(_NO_MASTER, inspect_step)
     if len(masters) == 1:
         evidence = f"the master of {group.master_name} is {masters.pop()}"
-        if silent := [view.address for view in group.sentinels if not view.master]:
-            return unknown(f"{evidence}. No answer from {', '.join(silent)}", show)
+        if unresponsive := [view.address for view in group.sentinels if not view.master]:
+            return unknown(f"{evidence}. No answer from {', '.join(unresponsive)}", inspect_step)
         return passed(evidence)
     evidence = ", ".join(
         f"{view.address} reports {view.master}" for view in group.sentinels if view.master
     )
-    do = step("check again in 10s. After a failover, sentinels agree within seconds", ask)
-    return failed(evidence, do)
+    advice = step("check again in 10s. After a failover, sentinels agree within seconds", command)
+    return failed(evidence, advice)
 
 
 def _quorum(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -78,39 +80,41 @@ def _quorum(_spec: Spec, facts: ServerFacts) -> Judgement:
             ),
             "finish the topology change, or roll it back (see docs/move-or-scale.md)",
         )
-    silent = [f"{view.address}: {view.trouble}" for view in group.sentinels if view.trouble]
+    unresponsive = [f"{view.address}: {view.trouble}" for view in group.sentinels if view.trouble]
     without_quorum = [
         f"{view.address}: {view.agreement}"
         for view in group.sentinels
         if not view.trouble and not view.agreement.startswith("OK")
     ]
-    able = len(group.sentinels) - len(silent) - len(without_quorum)
-    summary = f"{able} of {len(group.sentinels)} sentinels can reach a quorum"
-    evidence = "\n".join((summary, *silent, *without_quorum))
-    do = step(
+    healthy_count = len(group.sentinels) - len(unresponsive) - len(without_quorum)
+    summary = f"{healthy_count} of {len(group.sentinels)} sentinels can reach a quorum"
+    evidence = "\n".join((summary, *unresponsive, *without_quorum))
+    advice = step(
         "start or reconnect the other sentinels, then check the quorum",
         _sentinel_command(facts, "ckquorum"),
     )
-    if able == 0:
-        return failed(evidence, do)
-    if silent or without_quorum:
-        return warned(evidence, do)
-    if able < LEAST_SENTINELS:
+    if healthy_count == 0:
+        return failed(evidence, advice)
+    if unresponsive or without_quorum:
+        return warned(evidence, advice)
+    if healthy_count < LEAST_SENTINELS:
         return warned(evidence, "run three sentinels, each on a separate machine")
     return passed(evidence)
 
 
 def _replicas(_spec: Spec, facts: ServerFacts) -> Judgement:
     group = _sentinel_facts(facts)
-    do = step("check the state of the replicas", _sentinel_command(facts, "replicas"))
+    advice = step("check the state of the replicas", _sentinel_command(facts, "replicas"))
     if not any(view.master for view in group.sentinels):
-        return unknown(_NO_MASTER, do)
-    troubled = [f"{view.address}: {view.trouble}" for view in group.replicas if view.trouble]
-    able = len(group.replicas) - len(troubled)
-    evidence = "\n".join((f"{able} of {len(group.replicas)} replicas can be promoted", *troubled))
-    if able == 0:
-        return failed(evidence, do)
-    return warned(evidence, do) if troubled else passed(evidence)
+        return unknown(_NO_MASTER, advice)
+    unhealthy = [f"{view.address}: {view.trouble}" for view in group.replicas if view.trouble]
+    healthy_count = len(group.replicas) - len(unhealthy)
+    evidence = "\n".join(
+        (f"{healthy_count} of {len(group.replicas)} replicas can be promoted", *unhealthy)
+    )
+    if healthy_count == 0:
+        return failed(evidence, advice)
+    return warned(evidence, advice) if unhealthy else passed(evidence)
 
 
 def _isolation(_spec: Spec, facts: ServerFacts) -> Judgement:

@@ -61,19 +61,19 @@ IN_A_CLUSTER = (
 
 
 def _version(_spec: Spec, facts: ServerFacts) -> Judgement:
-    if other := servers.other_product(known(facts.info, show_info(facts, "server"))):
+    if product_name := servers.other_product(known(facts.info, show_info(facts, "server"))):
         images = " or ".join(IMAGES.values())
-        do = may_empty(f"use Redis or Valkey, such as {images}")
-        return warned(f"Sturdis is not tested with {other}", do)
+        advice = may_empty(f"use Redis or Valkey, such as {images}")
+        return warned(f"Sturdis is not tested with {product_name}", advice)
     release = _release(facts)
-    if release.tested:
+    if release.is_tested:
         return passed(f"{release}. Sturdis is tested with this release series")
-    if release.known:
+    if release.is_known:
         return passed(
             f"{release}. Sturdis knows this version from its release notes, but is not tested "
             "with it"
         )
-    if release.newer_than_tables:
+    if release.is_newer_than_known:
         return passed(f"{release}, which is newer than the versions that Sturdis is tested with")
     evidence = f"Sturdis is not tested with {release}"
     if release.product == "redis" and release.version[:2] == (6, 0):
@@ -98,41 +98,39 @@ def _advice_to_run(release: Release) -> str:
     return f"switch to {release} or a later {major}.{minor}.x version"
 
 
-def _is_prevented(defect: servers.Defect, facts: ServerFacts) -> bool:
-    in_a_safe_pod = facts.cluster is not None and workload.loads_twice(facts.cluster.pod)
-    return defect.guarded and (facts.guarded or in_a_safe_pod)
+def _is_prevented(bug: servers.Defect, facts: ServerFacts) -> bool:
+    is_protected_pod = facts.cluster is not None and workload.loads_twice(facts.cluster.pod)
+    return bug.guarded and (facts.guarded or is_protected_pod)
 
 
 def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
-    if other := servers.other_product(known(facts.info, show_info(facts, "server"))):
-        return _defects_of_other_product(other)
+    if product_name := servers.other_product(known(facts.info, show_info(facts, "server"))):
+        return _defects_of_other_product(product_name)
     release = _release(facts)
-    if release.newer_than_tables:
+    if release.is_newer_than_known:
         return passed(_describe_newer_version(release, facts))
-    if not release.known:
-        do = _leave_unknown_line(facts, release)
-        return unknown(f"Sturdis has no list of known bugs for {release}", do)
-    defects = servers.of(release.product, release.version)
+    if not release.is_known:
+        advice = _leave_unknown_line(facts, release)
+        return unknown(f"Sturdis has no list of known bugs for {release}", advice)
+    bugs = servers.of(release.product, release.version)
     vulnerabilities = servers.vulnerabilities(release)
-    harmful = [
-        defect for defect in defects if defect.costs_jobs and not _is_prevented(defect, facts)
-    ]
-    evidence = _list_bugs(harmful or defects, facts)
-    if not harmful and not vulnerabilities:
+    data_loss_bugs = [bug for bug in bugs if bug.costs_jobs and not _is_prevented(bug, facts)]
+    evidence = _list_bugs(data_loss_bugs or bugs, facts)
+    if not data_loss_bugs and not vulnerabilities:
         return passed(evidence or "no known bugs")
-    harms = ["a known data-loss bug"] if harmful else []
+    issues = ["a known data-loss bug"] if data_loss_bugs else []
     if vulnerabilities:
-        harms.insert(0, "known vulnerabilities")
+        issues.insert(0, "known vulnerabilities")
         names = ", ".join(vulnerability.name for vulnerability in vulnerabilities)
-        runs_code = (
+        rce_warning = (
             "clients can run code on the server's machine, unless your package has patches for "
             f"{names}"
         )
-        evidence = f"{runs_code}. {capitalized(evidence)}" if harmful else runs_code
+        evidence = f"{rce_warning}. {capitalized(evidence)}" if data_loss_bugs else rce_warning
     evidence = f"{release}. {capitalized(evidence)}"
-    problem = "this server version has " + " and ".join(harms)
-    do = cure_first(_cure(facts, release, harmful), facts.commands)
-    return warned(evidence, do, problem=problem)
+    problem = "this server version has " + " and ".join(issues)
+    advice = cure_first(_cure(facts, release, data_loss_bugs), facts.commands)
+    return warned(evidence, advice, problem=problem)
 
 
 def _describe_newer_version(release: Release, facts: ServerFacts) -> str:
@@ -140,28 +138,30 @@ def _describe_newer_version(release: Release, facts: ServerFacts) -> str:
     major, minor = servers.newest_known_line(release.product)
     last_listed = f"{release.product} {major}.{minor}"
     evidence = f"{release} is newer than the list of known bugs, which ends at {last_listed}"
-    open_bugs = [
-        defect for defect in servers.of(release.product, release.version) if defect.costs_jobs
-    ]
+    open_bugs = [bug for bug in servers.of(release.product, release.version) if bug.costs_jobs]
     if open_bugs:
         evidence += f". Not fixed in {last_listed}: {_list_bugs(open_bugs, facts)}"
     return evidence
 
 
-def _cure(facts: ServerFacts, release: Release, harmful: list[servers.Defect]) -> str:
+def _cure(facts: ServerFacts, release: Release, data_loss_bugs: list[servers.Defect]) -> str:
     """Return advice on fixing a version's vulnerabilities and data-loss bugs."""
     is_vulnerable = bool(servers.vulnerabilities(release))
-    if not harmful or facts.slots is not None:
+    if not data_loss_bugs or facts.slots is not None:
         upgrades = [_advice_to_upgrade(release)] if is_vulnerable else []
-        return restarting(facts, ", and ".join(upgrades + ([IN_A_CLUSTER] if harmful else [])))
-    upgrade = servers.upgrade_for(release) if is_vulnerable or release.too_old else None
-    guard = f"{harmful[0].do} with {upgrade or release}"
+        return restarting(
+            facts, ", and ".join(upgrades + ([IN_A_CLUSTER] if data_loss_bugs else []))
+        )
+    upgrade = servers.upgrade_for(release) if is_vulnerable or release.is_too_old else None
+    workaround = f"{data_loss_bugs[0].do} with {upgrade or release}"
     # The first version with the fix lacks later security fixes.
-    fixed = servers.upgrade_for(servers.TORN_FIXED) or servers.TORN_FIXED
+    fixed_version = servers.upgrade_for(servers.TORN_FIXED) or servers.TORN_FIXED
     # Switching product or deployment changes the data directory, so the AOF may be left behind.
-    if servers.can_read(fixed, release):
-        return may_empty(f"{_advice_to_run(fixed)}, or {guard}")
-    return may_empty(f"{guard} ({fixed} has the fix, but cannot read this server's files)")
+    if servers.can_read(fixed_version, release):
+        return may_empty(f"{_advice_to_run(fixed_version)}, or {workaround}")
+    return may_empty(
+        f"{workaround} ({fixed_version} has the fix, but cannot read this server's files)"
+    )
 
 
 def _defects_of_other_product(name: str) -> Judgement:
@@ -180,24 +180,26 @@ def _defects_of_other_product(name: str) -> Judgement:
     )
 
 
-def _list_bugs(defects: Sequence[servers.Defect], facts: ServerFacts) -> str:
-    first, *others = [_described(defect, facts) for defect in defects] or [""]
+def _list_bugs(bugs: Sequence[servers.Defect], facts: ServerFacts) -> str:
+    first, *others = [_described(bug, facts) for bug in bugs] or [""]
     return ". ".join((first, *map(capitalized, others)))
 
 
-def _described(defect: servers.Defect, facts: ServerFacts) -> str:
-    prevented = " (prevented by the startup AOF check)" if _is_prevented(defect, facts) else ""
-    return f"{defect.what} [{defect.reference}]{prevented}"
+def _described(bug: servers.Defect, facts: ServerFacts) -> str:
+    prevented = " (prevented by the startup AOF check)" if _is_prevented(bug, facts) else ""
+    return f"{bug.what} [{bug.reference}]{prevented}"
 
 
 def _release(facts: ServerFacts) -> Release:
-    show = show_info(facts, "server")
-    product, _version = servers.told(known(facts.info, show))
+    inspect_step = show_info(facts, "server")
+    product, _version = servers.told(known(facts.info, inspect_step))
     text = info(facts, f"{product}_version")
     release = servers.release_of(product, text)
     if release is None:
         raise UndecidedError(
-            unknown(f"INFO shows {product}_version:{text}, which is not a version number", show)
+            unknown(
+                f"INFO shows {product}_version:{text}, which is not a version number", inspect_step
+            )
         )
     return release
 
@@ -205,25 +207,29 @@ def _release(facts: ServerFacts) -> Release:
 def _configuration(spec: Spec, facts: ServerFacts) -> Judgement:
     if not facts.has_spec:
         verify = facts.commands.sturdis("verify", "--spec", "FILE")
-        do = step("pass a config file to compare the settings with", verify)
-        return not_applicable("there is no sturdis.yaml for this server", do)
-    show = show_setting(facts, "*")
+        advice = step("pass a config file to compare the settings with", verify)
+        return not_applicable("there is no sturdis.yaml for this server", advice)
+    inspect_step = show_setting(facts, "*")
     if is_dragonfly(facts):
-        return not_applicable("Dragonfly does not use the same settings as Redis", show)
-    hidden = hidden_settings(facts)
-    by_hand = f"compare sturdis.yaml with the settings {where_managed(facts)}"
+        return not_applicable("Dragonfly does not use the same settings as Redis", inspect_step)
+    hidden_reason = hidden_settings(facts)
+    manual_advice = f"compare sturdis.yaml with the settings {where_managed(facts)}"
     if isinstance(facts.config, NotVisible):
-        return unknown(hidden, by_hand)
-    config = known(facts.config, show)
-    wanted = {name: value for name, value in _spec_settings(spec) if name in config}
-    if not wanted:
-        return unknown("none of the server's settings could be read", show)
+        return unknown(hidden_reason, manual_advice)
+    config = known(facts.config, inspect_step)
+    desired = {name: value for name, value in _spec_settings(spec) if name in config}
+    if not desired:
+        return unknown("none of the server's settings could be read", inspect_step)
     if config.get("maxmemory") == "0":  # reported by memory.maxmemory
-        wanted.pop("maxmemory", None)
-    drift = {name: value for name, value in wanted.items() if config[name] != value}
+        desired.pop("maxmemory", None)
+    drift = {name: value for name, value in desired.items() if config[name] != value}
     if not drift:
-        evidence = f"{len(wanted)} settings match sturdis.yaml"
-        return unknown(f"{evidence}, but {hidden}", by_hand) if hidden else passed(evidence)
+        evidence = f"{len(desired)} settings match sturdis.yaml"
+        return (
+            unknown(f"{evidence}, but {hidden_reason}", manual_advice)
+            if hidden_reason
+            else passed(evidence)
+        )
     evidence = ", ".join(
         f"{name} is {config[name]} (expected {value})" for name, value in drift.items()
     )
@@ -255,7 +261,7 @@ def settings_looked_at() -> tuple[str, ...]:
 def _provider_omits(facts: ServerFacts, field: str) -> bool:
     """Return whether INFO lacks a field, as is normal for the server's provider."""
     is_expected = facts.provider is not None and field in facts.provider.info_omits
-    return is_expected and field not in facts.seen_info
+    return is_expected and field not in facts.info_or_empty
 
 
 def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -270,7 +276,7 @@ def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
     elif not is_dragonfly(facts):  # Dragonfly reports -1
         rejected = number(facts, "rejected_connections")
         evidence += f". {counted(rejected, 'connection was', 'connections were')} rejected"
-    do = steps(
+    advice = steps(
         step(
             "find out which clients hold the connections, and share connections where you can",
             facts.commands.redis("client", "list"),
@@ -280,10 +286,10 @@ def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
             f"{change(facts, {'maxclients': str(2 * maxclients)})}"
         ),
     )
-    share = percent(connected, maxclients)
-    if share > CLIENTS_FAIL:
-        return failed(evidence, do)
-    return warned(evidence, do) if share > CLIENTS_WARN or rejected else passed(evidence)
+    used_percent = percent(connected, maxclients)
+    if used_percent > CLIENTS_FAIL:
+        return failed(evidence, advice)
+    return warned(evidence, advice) if used_percent > CLIENTS_WARN or rejected else passed(evidence)
 
 
 SERVER = (

@@ -123,17 +123,17 @@ def free_storage(commands: Commands) -> str:
 
 def judge_error(reply: str, facts: ServerFacts) -> Judgement:
     """Return a failed result for a command that received the error `reply`."""
-    word = reply.partition(" ")[0]
-    if word == "BUSY":
+    error_code = reply.partition(" ")[0]
+    if error_code == "BUSY":
         return _busy(reply, facts)
-    if word == "LOADING":
+    if error_code == "LOADING":
         return _loading(reply, facts)
-    if word == "MISCONF" and "RDB" in reply:
+    if error_code == "MISCONF" and "RDB" in reply:
         return _failed_snapshot(facts)
     if providers.STORAGE_QUOTA in reply:
         return failed(reply, free_storage(facts.commands), problem="the plan's quota is used up")
-    if refusal := REFUSALS.get(word):
-        return failed(reply, refusal.do(facts.commands), problem=refusal.what)
+    if known_error := REFUSALS.get(error_code):
+        return failed(reply, known_error.do(facts.commands), problem=known_error.what)
     return failed(reply, show_info(facts))
 
 
@@ -152,9 +152,9 @@ def _busy(reply: str, facts: ServerFacts) -> Judgement:
             reply, "wait until the server has finished", problem="the server is busy", why=why
         )
     kill = redis("function" if "FUNCTION KILL" in reply else "script", "kill")
-    loses = "the script's writes"
+    lost_data = "the script's writes"
     if not has_our_file(facts):
-        loses += ". Without an append-only file, it also loses ALL JOBS since the last snapshot"
+        lost_data += ". Without an append-only file, it also loses ALL JOBS since the last snapshot"
     return failed(
         reply,
         steps(
@@ -163,7 +163,7 @@ def _busy(reply: str, facts: ServerFacts) -> Judgement:
             step(
                 (
                     "only if the script never finishes, shut the server down and then start it "
-                    f"again. This loses {loses}"
+                    f"again. This loses {lost_data}"
                 ),
                 redis("shutdown", "nosave"),
             ),
@@ -174,11 +174,11 @@ def _busy(reply: str, facts: ServerFacts) -> Judgement:
 
 
 def _loading(reply: str, facts: ServerFacts) -> Judgement:
-    fields = facts.seen_info
+    fields = facts.info_or_empty
     evidence = reply
     if replies.number(fields, "loading_loaded_bytes") and "loading_loaded_perc" in fields:
-        left = lasting(replies.number(fields, "loading_eta_seconds"))
-        evidence += f": {fields['loading_loaded_perc'].rstrip('%')}% done, about {left} left"
+        remaining = lasting(replies.number(fields, "loading_eta_seconds"))
+        evidence += f": {fields['loading_loaded_perc'].rstrip('%')}% done, about {remaining} left"
     return failed(
         evidence,
         steps(
@@ -198,7 +198,7 @@ SYSTEM_FOLDER = re.compile(r"/etc/?$|/etc/cron|/var/spool/cron|.*/\.ssh/?$")
 
 
 def _failed_snapshot(facts: ServerFacts) -> Judgement:
-    fields = facts.seen_info
+    fields = facts.info_or_empty
     folder = facts.config.get("dir") if isinstance(facts.config, Mapping) else None
     evidence = "MISCONF: the last RDB snapshot failed"
     if folder == "":
@@ -225,15 +225,16 @@ def _fix_snapshots(folder: str | None, facts: ServerFacts) -> str:
             f"free up disk space or memory {where_managed(facts)}. The server accepts writes "
             "again after the next successful snapshot"
         )
-    accept = commands.redis("config", "set", "stop-writes-on-bgsave-error", "no")
+    allow_writes = commands.redis("config", "set", "stop-writes-on-bgsave-error", "no")
     move = commands.sturdis("migrate", "--copy", "--from", facts.address, "--to", "ADDRESS")
-    move_away = steps(
-        step("let the server accept writes again. They will not survive a restart", accept),
+    migration_steps = steps(
+        step("let the server accept writes again. They will not survive a restart", allow_writes),
         step("then move all jobs to a new server", move),
     )
     if folder == "":
         return steps(
-            "the server cannot save to a deleted directory, even if you create it again", move_away
+            "the server cannot save to a deleted directory, even if you create it again",
+            migration_steps,
         )
     if folder and SYSTEM_FOLDER.match(folder):
         return steps(
@@ -242,12 +243,12 @@ def _fix_snapshots(folder: str | None, facts: ServerFacts) -> str:
                 "over the machine"
             ),
             "block outside access to the port, and set a password on the new server",
-            move_away,
+            migration_steps,
         )
-    has_file = facts.seen_info.get("aof_enabled") == "1"
-    cost = (
+    has_aof = facts.info_or_empty.get("aof_enabled") == "1"
+    caveat = (
         "The append-only file still records them"
-        if has_file
+        if has_aof
         else "A restart loses them until a snapshot succeeds"
     )
     return steps(
@@ -259,16 +260,16 @@ def _fix_snapshots(folder: str | None, facts: ServerFacts) -> str:
             "fix the cause, then take a snapshot so that the server accepts writes again",
             commands.redis("bgsave"),
         ),
-        step(f"or, as a stopgap, let the server accept writes right away. {cost}", accept),
+        step(f"or, as a stopgap, let the server accept writes right away. {caveat}", allow_writes),
     )
 
 
 def judge_pause(facts: ServerFacts) -> Judgement:
     """Return a failed result for writes paused by CLIENT PAUSE or FAILOVER."""
     redis = facts.commands.redis
-    state = facts.seen_info.get("master_failover_state", "no-failover")
+    state = facts.info_or_empty.get("master_failover_state", "no-failover")
     evidence = "the server answers reads, but holds back write commands"
-    do = steps(
+    advice = steps(
         "wait for the pause to expire",
         step(
             (
@@ -280,7 +281,7 @@ def judge_pause(facts: ServerFacts) -> Judgement:
     )
     if state != "no-failover":
         evidence += f". A FAILOVER is in progress ({state})"
-        do = steps(
+        advice = steps(
             "wait for the replica to catch up",
             step(
                 "or abort the failover, so that this server stays the master",
@@ -290,7 +291,7 @@ def judge_pause(facts: ServerFacts) -> Judgement:
         )
     return failed(
         evidence,
-        do,
+        advice,
         problem="writes are paused",
         why="During CLIENT PAUSE, producers and workers hang without an error, and locks expire.",
     )
@@ -304,7 +305,7 @@ def judge_replica(spec: Spec, facts: ServerFacts, master: Address) -> Judgement:
     """
     link = info(facts, "master_link_status")
     evidence = f"replica of {master}, link {link}"
-    is_syncing = facts.seen_info.get("master_sync_in_progress") == "1"
+    is_syncing = facts.info_or_empty.get("master_sync_in_progress") == "1"
     if link == "up" or is_syncing:
         return failed(
             evidence + (", full resync in progress" if is_syncing else ""),
@@ -316,17 +317,17 @@ def judge_replica(spec: Spec, facts: ServerFacts, master: Address) -> Judgement:
                 PLAIN.sturdis("verify", str(master)),
             ),
         )
-    if (down := facts.seen_info.get("master_link_down_since_seconds", "")).isdecimal():
+    if (down_seconds := facts.info_or_empty.get("master_link_down_since_seconds", "")).isdecimal():
         evidence += f" for {lasting(number(facts, 'master_link_down_since_seconds'))}"
-    elif down:
+    elif down_seconds:
         evidence += ". The link has never been up"
     problem = "writes are refused: the server is a replica and cannot reach its master"
     return failed(evidence, _end_replication(spec, facts), problem=problem)
 
 
 def _end_replication(spec: Spec, facts: ServerFacts) -> str:
-    is_ours = facts.has_spec and spec.topology == "sentinel"
-    if facts.is_watched or facts.sentinels is not None or is_ours:
+    uses_sentinel = facts.has_spec and spec.topology == "sentinel"
+    if facts.is_watched or facts.sentinels is not None or uses_sentinel:
         return steps(
             (
                 "connect your clients through the sentinels. Sentinel manages this server, so "
@@ -417,4 +418,4 @@ def is_repeat(finding: Finding) -> bool:
 def without_causes(reasons: Sequence[Unseen], facts: ServerFacts) -> list[Unseen]:
     """Drop the "could not be read" reasons that only repeat the error that PING already got."""
     error = "" if isinstance(facts.ping, Unseen) else facts.ping.text.partition(" ")[0]
-    return [unseen for unseen in reasons if error not in CAUSES or error not in unseen.reason]
+    return [gap for gap in reasons if error not in CAUSES or error not in gap.reason]

@@ -92,15 +92,15 @@ def setting(facts: ServerFacts, name: str) -> str:
         return value
     if reason := hidden_settings(facts):
         raise UndecidedError(unknown(f"{name}: {reason}", f"look up {name} {where_managed(facts)}"))
-    do = show_setting(facts, name)
+    advice = show_setting(facts, name)
     if isinstance(facts.config, Unseen):
-        raise UndecidedError(unknown(f"{name}: {facts.config.reason}", do))
-    lacks = not_applicable if is_dragonfly(facts) else unknown
-    raise UndecidedError(lacks(f"{name}: this server has no such setting", do))
+        raise UndecidedError(unknown(f"{name}: {facts.config.reason}", advice))
+    make_result = not_applicable if is_dragonfly(facts) else unknown
+    raise UndecidedError(make_result(f"{name}: this server has no such setting", advice))
 
 
 def _from_info(facts: ServerFacts, name: str) -> str | None:
-    info = facts.seen_info
+    info = facts.info_or_empty
     if name == "appendonly":
         return SWITCHED.get(info.get("aof_enabled", ""))
     return info.get(IN_INFO.get(name, ""))
@@ -188,9 +188,9 @@ def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
             )
         if not _is_folder_here(facts):
             return _turn_on_by_hand(facts, command)
-        switch_on = facts.commands.sturdis("doctor", "--append-only")
+        enable_command = facts.commands.sturdis("doctor", "--append-only")
         return step(
-            "turn it on without a restart. This backs up any old data files first", switch_on
+            "turn it on without a restart. This backs up any old data files first", enable_command
         )
     return steps(set_now, how_to_keep(facts, values))
 
@@ -210,7 +210,7 @@ def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
         )
     file = config.get("appenddirname") or config.get("appendfilename", "appendonly.aof")
     names = shell_command(file, config.get("dbfilename", "dump.rdb"))
-    keep = (
+    backup_command = (
         f"{shell_command('cd', config.get('dir', 'DIR'))} && for f in {names}; do "
         'test ! -e "$f" || test -e "$f.copy" || cp -a "$f" "$f.copy"; done'
     )
@@ -220,7 +220,7 @@ def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
                 "turn it on without a restart. First back up any old data files, on the "
                 "server's machine or in its container (docker exec -it NAME sh)"
             ),
-            keep,
+            backup_command,
         ),
         step(
             "take a snapshot, in case the server crashes during the next step",
@@ -254,7 +254,7 @@ def restarting(facts: ServerFacts, step: str) -> str:
 def _set(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return the CONFIG SET command line: a single call from Redis 7.0 on, else one per setting."""
     redis, values = facts.commands.redis, _with_units(values)
-    major = facts.seen_info.get("redis_version", "").partition(".")[0]
+    major = facts.info_or_empty.get("redis_version", "").partition(".")[0]
     if major.isdecimal() and int(major) >= SETS_SEVERAL:
         return redis("config", "set", *(word for pair in values.items() for word in pair))
     return " && ".join(redis("config", "set", name, value) for name, value in values.items())
@@ -274,18 +274,18 @@ def more_room(facts: ServerFacts, otherwise: str) -> str:
     """Return the provider's advice on a larger plan, or `otherwise` if there is no such plan."""
     if facts.provider is None or facts.provider.is_container:
         return otherwise
-    return facts.provider.larger_plan
+    return facts.provider.upgrade_advice
 
 
 def _change_at(provider: Provider, values: Mapping[str, str]) -> str:
-    offers = {
-        "appendonly": provider.more_durable,
-        "maxclients": provider.larger_plan,
-        "maxmemory": provider.larger_plan,
+    advice_by_setting = {
+        "appendonly": provider.persistence_advice,
+        "maxclients": provider.upgrade_advice,
+        "maxmemory": provider.upgrade_advice,
         "maxmemory-policy": provider.no_eviction,
     }
-    fixes = [offers[name] for name in values if name in offers]
-    if others := {name: value for name, value in values.items() if name not in offers}:
+    fixes = [advice_by_setting[name] for name in values if name in advice_by_setting]
+    if others := {name: value for name, value in values.items() if name not in advice_by_setting}:
         fixes.append(may_empty(f"set {_lines(others)} {provider.settings}, if your plan allows it"))
     return steps(*dict.fromkeys(fixes))
 
@@ -305,8 +305,8 @@ def _change_elsewhere(values: Mapping[str, str]) -> str:
     return may_empty(f"set {_lines(values)} {WHERE_MANAGED}")
 
 
-def _lines(values: Mapping[str, str], before: str = "") -> str:
-    lines = (shell_command(f"{before}{name}", value) for name, value in _with_units(values).items())
+def _lines(values: Mapping[str, str], prefix: str = "") -> str:
+    lines = (shell_command(f"{prefix}{name}", value) for name, value in _with_units(values).items())
     *others, last = (f"`{line}`" for line in lines)
     return f"{', '.join(others)} and {last}" if others else last
 
@@ -352,7 +352,7 @@ def shares_files(facts: ServerFacts) -> bool:
 def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return advice on making CONFIG SET changes survive a restart."""
     lines = _lines(values)
-    info = facts.seen_info
+    info = facts.info_or_empty
     file = info.get("config_file", "")
     if chart := CHARTS.get(file):
         return restarting(
@@ -364,12 +364,12 @@ def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
         )
     warning = AFTER_A_RESTART if "appendonly" in values else ""
     if provider := facts.provider:
-        keep = (
-            f"before the next restart, also add {_lines(values, before='--')} {provider.settings}"
+        persist_step = (
+            f"before the next restart, also add {_lines(values, prefix='--')} {provider.settings}"
         )
         if "appendonly" in values:
-            keep += f", and keep the data directory on a {provider.name} volume"
-        return steps(may_empty(keep), warning)
+            persist_step += f", and keep the data directory on a {provider.name} volume"
+        return steps(may_empty(persist_step), warning)
     if not file:
         is_container = info.get("process_id") == "1"
         return steps(_keep_in_command(facts, values, is_container=is_container), warning)
@@ -378,13 +378,13 @@ def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
             f"give this server its own configuration file, with {lines}. Another server "
             f"({others[0]}) also reads {file}, and would start empty with `appendonly yes`"
         )
-    keep = (
+    persist_step = (
         f"before the next restart, also set {lines} in {file}, or in whatever generates that file"
     )
     if "appendonly" not in values:
-        return keep
+        return persist_step
     return steps(
-        keep,
+        persist_step,
         (
             "do not do this if another server reads the same file, even if that server is "
             "stopped. Without an append-only file of its own, it would start empty"
@@ -397,15 +397,15 @@ def _keep_in_command(facts: ServerFacts, values: Mapping[str, str], *, is_contai
     where = "the command that starts the server"
     if is_container:
         where = "the container's command (`command` in Compose, `commonConfiguration` in Bitnami)"
-    keep = (
-        f"before the next restart, also add {_lines(values, before='--')} to {where}, along with "
+    persist_step = (
+        f"before the next restart, also add {_lines(values, prefix='--')} to {where}, along with "
         "any other settings you changed"
     )
     if not is_container:
-        return keep
+        return persist_step
     if "appendonly" in values:
-        keep += ", and keep the data directory on a volume"
-    return restarting(facts, keep)  # changing the command recreates the container
+        persist_step += ", and keep the data directory on a volume"
+    return restarting(facts, persist_step)  # changing the command recreates the container
 
 
 def wrote_snapshot(info: Mapping[str, str]) -> bool:
@@ -420,7 +420,7 @@ def is_file_complete(facts: ServerFacts) -> bool:
     After `appendonly yes`, the file is only complete once the first rewrite finishes. If the
     setting is persisted before then and the server is killed, it restarts empty.
     """
-    info = facts.seen_info
+    info = facts.info_or_empty
     running = ("aof_rewrite_in_progress", "aof_rewrite_scheduled")
     return (
         info.get("aof_enabled") == "1"
@@ -434,7 +434,7 @@ def is_on_since_start(facts: ServerFacts) -> bool:
 
     Enabling the AOF at run time needs CONFIG SET and causes a rewrite. Both show in INFO.
     """
-    info = facts.seen_info
+    info = facts.info_or_empty
     changes = facts.changes
     if not is_file_complete(facts):
         return False
@@ -452,7 +452,7 @@ def bytes_in_use(facts: ServerFacts) -> int:
     Raises:
         UndecidedError: It is not known.
     """
-    return max(number(facts, "used_memory"), replies.number(facts.seen_info, "aof_base_size"))
+    return max(number(facts, "used_memory"), replies.number(facts.info_or_empty, "aof_base_size"))
 
 
 def usable_memory(facts: ServerFacts) -> int:
@@ -477,7 +477,7 @@ def limit_memory(facts: ServerFacts, wanted: int) -> str:
         saved_policy = "" if isinstance(saved, NotVisible) else saved.get("maxmemory-policy", "")
         policies = {setting(facts, "maxmemory-policy"), saved_policy or "noeviction"}
         policy = {} if policies == {"noeviction"} else {"maxmemory-policy": "noeviction"}
-        host_memory = replies.number(facts.seen_info, "total_system_memory")
+        host_memory = replies.number(facts.info_or_empty, "total_system_memory")
         if facts.has_spec or 0 < usable_memory(facts) < host_memory:
             return change(facts, {"maxmemory": str(wanted)} | policy)
         return steps(

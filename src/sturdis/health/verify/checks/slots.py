@@ -30,17 +30,19 @@ def _served(_spec: Spec, facts: ServerFacts) -> Judgement:
     if facts.slots is None:
         return passed("the server is not part of a cluster")
     slot_map = known(facts.slots, _show_nodes(facts))
-    if slot_map.served < SLOTS:
+    if slot_map.served_slot_count < SLOTS:
         return failed(
-            f"{SLOTS - slot_map.served} of {SLOTS} hash slots have no working master",
+            f"{SLOTS - slot_map.served_slot_count} of {SLOTS} hash slots have no working master",
             _serve_slots(facts, slot_map),
         )
     evidence = f"all hash slots are covered by {counted(len(slot_map.masters), 'master')}"
-    if not slot_map.alone:
+    if not slot_map.masters_without_replicas:
         return passed(evidence)
-    alone = listed([node.address for node in slot_map.alone], SHOWN)
+    unreplicated_masters = listed(
+        [node.address for node in slot_map.masters_without_replicas], SHOWN
+    )
     return warned(
-        f"{evidence}. Masters without a replica: {alone}",
+        f"{evidence}. Masters without a replica: {unreplicated_masters}",
         step(
             (
                 "give each master a replica on another machine. Start an empty server at "
@@ -58,7 +60,7 @@ def _serve_slots(facts: ServerFacts, slot_map: slots.SlotMap) -> str:
         return step(
             "restart the failed masters with their existing data. To see which are down", nodes
         )
-    alone = restarting(facts, "restart it without `cluster-enabled yes`")
+    standalone_advice = restarting(facts, "restart it without `cluster-enabled yes`")
     return steps(
         step(
             (
@@ -67,7 +69,7 @@ def _serve_slots(facts: ServerFacts, slot_map: slots.SlotMap) -> str:
             ),
             "redis-cli --cluster fix HOST:PORT",
         ),
-        f"if this server is not meant to be part of a cluster, {alone}",
+        f"if this server is not meant to be part of a cluster, {standalone_advice}",
     )
 
 

@@ -21,12 +21,12 @@ def unsent(
     records: Sequence[AutoRestore], sent: Sequence[Notice], at: float, commands: Commands
 ) -> Iterator[Notice]:
     """Yield a notice for each recent restore or skipped restore not yet reported."""
-    known = {
+    sent_times = {
         notice.finding.since for notice in sent if notice.finding.id in (RESTORED, NOT_RESTORED)
     }
     for record in records:
         since = record.time_ms / 1000
-        if record.state != "started" and since not in known and at - since <= MAX_AGE_SECONDS:
+        if record.state != "started" and since not in sent_times and at - since <= MAX_AGE_SECONDS:
             yield Notice("event", at, _finding(record, commands))
 
 
@@ -35,7 +35,7 @@ def _finding(record: AutoRestore, commands: Commands) -> Diagnosis:
     since = record.time_ms / 1000
     if record.may_have_run:
         evidence = " ".join((f"{capitalized(evidence)}.", *record.details))
-    if record.needs_person:
+    if record.needs_manual_action:
         return Diagnosis(
             NOT_RESTORED,
             Severity.CRITICAL,

@@ -30,10 +30,10 @@ Rises = dict[str, tuple[int, int]]
 
 def _counts(master: ServerActivity) -> dict[str, int]:
     return {
-        "keys.evicted": master.number("evicted_keys"),
+        "keys.evicted": master.get_info_number("evicted_keys"),
         "keys.flushed": replies.calls(master.after, "flushall", "flushdb"),
-        "persistence.fsync": master.number("aof_delayed_fsync"),
-        "clients": master.number("rejected_connections"),
+        "persistence.fsync": master.get_info_number("aof_delayed_fsync"),
+        "clients": master.get_info_number("rejected_connections"),
     }
 
 
@@ -50,23 +50,23 @@ def dated(round_: Round, rises: Rises) -> Round:
     for master in round_.masters:
         totals.update(_counts(master))
     for name, count in totals.items():
-        previous_count, calm_rounds = rises.get(name, (0, 0))
+        previous_count, quiet_checks = rises.get(name, (0, 0))
         # A lower count means that the server restarted and the counter has risen from zero.
         has_restarted = 0 < count < previous_count and len(round_.masters) == 1
         if count > previous_count or has_restarted:
             rises[name] = (count, 0)
         else:
-            rises[name] = (count, calm_rounds + 1)
+            rises[name] = (count, quiet_checks + 1)
 
-    is_crowded = any(map(_is_near_client_limit, round_.masters))
+    is_near_limit = any(map(_is_near_client_limit, round_.masters))
     current = []
     for finding in round_.diagnoses.found:
-        count, calm_rounds = rises.get(finding.id, (0, 0))
-        if not count or (finding.id == "clients" and is_crowded):
+        count, quiet_checks = rises.get(finding.id, (0, 0))
+        if not count or (finding.id == "clients" and is_near_limit):
             # This finding is not counter-based, so rely on doctor's result.
             if not finding.is_over:
                 current.append(finding)
-        elif calm_rounds >= (CALM_CONNECTION_ROUNDS if finding.id == "clients" else CALM_ROUNDS):
+        elif quiet_checks >= (CALM_CONNECTION_ROUNDS if finding.id == "clients" else CALM_ROUNDS):
             logger.debug("%s: over, because its counter no longer rises", finding.id)
         elif finding.id == "clients":
             # Doctor treats rejections as resolved unless they occur during its two-second sample.
@@ -77,5 +77,5 @@ def dated(round_: Round, rises: Rises) -> Round:
 
 
 def _is_near_client_limit(master: ServerActivity) -> bool:
-    limit = master.number("maxclients")
-    return limit > 0 and 100 * master.number("connected_clients") > CLIENTS_WARN * limit
+    limit = master.get_info_number("maxclients")
+    return limit > 0 and 100 * master.get_info_number("connected_clients") > CLIENTS_WARN * limit

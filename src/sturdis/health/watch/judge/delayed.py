@@ -37,11 +37,11 @@ normal."""
 def judge(context: QueueContext, *, is_explained: bool) -> Diagnosis | None:
     """Return a finding if delayed jobs are piling up and no other finding explains it."""
     delays = context.record.delays
-    pile = delays.pile
-    if pile is None:
+    backlog = delays.pile
+    if backlog is None:
         return None
-    if pile.is_incident and context.now - pile.since > LAPSE:
-        delays.learn(pile, context.now)
+    if backlog.is_incident and context.now - backlog.since > LAPSE:
+        delays.learn(backlog, context.now)
         context.lapsed.add(PILING_UP)
         return None
 
@@ -49,49 +49,49 @@ def judge(context: QueueContext, *, is_explained: bool) -> Diagnosis | None:
     delayed = snapshot.counts.get("delayed", 0) - snapshot.due
     excess = delayed - PEAK_FACTOR * delays.usual_peak
     if PILING_UP in context.notified:
-        return _describe(context, pile, delayed) if excess > 0 else None
+        return _describe(context, backlog, delayed) if excess > 0 else None
     if is_explained:
         # Only growth after the other incident counts.
-        pile.is_incident = True
-        pile.growths = 0
+        backlog.is_incident = True
+        backlog.growths = 0
         return None
     if excess < MIN_JOBS:
         return None
 
-    finding = _describe(context, pile, delayed)
-    if reason := _why_harmless(context, pile, excess):
+    finding = _describe(context, backlog, delayed)
+    if reason := _why_harmless(context, backlog, excess):
         logger.debug("%s: %d delayed jobs, but %s", context.queue.name, delayed, reason)
-        is_news = not pile.is_incident and delays.usual.jobs >= STEADY_JOBS
-        if is_news and context.now - pile.since >= context.late_seconds:
+        is_noteworthy = not backlog.is_incident and delays.usual.jobs >= STEADY_JOBS
+        if is_noteworthy and context.now - backlog.since >= context.late_seconds:
             context.unusual.append(finding)
         return None
-    pile.is_incident = True
+    backlog.is_incident = True
     return finding
 
 
-def _why_harmless(context: QueueContext, pile: Pile, excess: int) -> str | None:
+def _why_harmless(context: QueueContext, backlog: Pile, excess: int) -> str | None:
     """Return the reason not to alert on a backlog (for the debug log), or None to alert."""
     delays = context.record.delays
-    if pile.growths <= FEW or pile.last_growth - pile.since < context.late_seconds:
+    if backlog.growths <= FEW or backlog.last_growth - backlog.since < context.late_seconds:
         return "they have not kept growing"
-    if excess < min(MANY_JOBS, pile.completed):
+    if excess < min(MANY_JOBS, backlog.completed):
         return "most jobs complete"
     if delays.usual.jobs < STEADY_JOBS:
         return "too few jobs have run to know what is usual"
-    if pile.totals.mean > PEAK_FACTOR * delays.usual.mean:
+    if backlog.totals.mean > PEAK_FACTOR * delays.usual.mean:
         return None
-    knows_a_week = pile.since - delays.since >= 7 * DAY
-    if knows_a_week and pile.most_jobs >= HUGE_FACTOR * delays.usual_peak + MANY_JOBS:
+    has_week_of_history = backlog.since - delays.since >= 7 * DAY
+    if has_week_of_history and backlog.most_jobs >= HUGE_FACTOR * delays.usual_peak + MANY_JOBS:
         return None
     return "jobs are delayed for as long as usual"
 
 
-def _describe(context: QueueContext, pile: Pile, delayed: int) -> Diagnosis:
+def _describe(context: QueueContext, backlog: Pile, delayed: int) -> Diagnosis:
     queue = context.queue.queue
-    period = lasting(context.now - pile.since)
+    period = lasting(context.now - backlog.since)
     evidence = [
         f"{jobs_are(delayed)} delayed, and the usual peak is {context.record.delays.usual_peak:,}",
-        f"{counted(pile.completed, 'job')} completed in the last {period}",
+        f"{counted(backlog.completed, 'job')} completed in the last {period}",
     ]
     if retrying := context.activity.retrying:
         evidence.append(f"{retrying:,} of the delayed jobs have already had an attempt")
@@ -100,7 +100,7 @@ def _describe(context: QueueContext, pile: Pile, delayed: int) -> Diagnosis:
         "attempts fail, and the jobs wait for a long backoff",
         "the processor keeps postponing jobs with moveToDelayed()",
     ]
-    if context.queue.after.is_of_bull:
+    if context.queue.after.is_bull:
         causes.append("the queue's rate limit is too low")
     find = queue_task(context.commands, "find", queue, "--state", "delayed")
     return Diagnosis(
@@ -116,5 +116,5 @@ def _describe(context: QueueContext, pile: Pile, delayed: int) -> Diagnosis:
             "with `queues promote`",
             f"if this is intended, pass {expected.ignoring(queue, PILING_UP)}",
         ),
-        since=pile.since,
+        since=backlog.since,
     )

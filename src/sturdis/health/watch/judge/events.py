@@ -89,7 +89,7 @@ class Baseline(Struct, frozen=True):
     @property
     def unfinished(self) -> int:
         """The total number of unfinished jobs across all queues."""
-        return sum(mark.unfinished for mark in self.queues.values())
+        return sum(counters.unfinished for counters in self.queues.values())
 
 
 class Event(Struct, frozen=True):
@@ -111,7 +111,9 @@ def compare(
     nodes, causes = _compare_nodes(before.nodes, round_, commands)
     queues = {} if round_.has_all_queues else dict(before.queues)
     queues |= {name: _mark(samples, round_) for name, samples in round_.queues.items()}
-    losses = {name: jobs for name, mark in before.queues.items() if (jobs := _lost(mark, round_))}
+    losses = {
+        name: jobs for name, counters in before.queues.items() if (jobs := _lost(counters, round_))
+    }
     if losses:
         logger.debug("unfinished jobs that are gone without an event: %s", losses)
     events = [
@@ -125,13 +127,13 @@ def compare(
         events[0] = Event(finding, affected, total, f"{BEFORE_A_RESTART}\n{causes[0].do}")
     else:
         for name, jobs in losses.items():
-            mark = before.queues[name]
-            if jobs >= MIN_LOST_JOBS and 100 * jobs >= MIN_LOST_PERCENT * mark.unfinished:
-                finding = _loss(mark, jobs, round_, commands)
-                events.append(Event(finding, [mark.queue], jobs, BEFORE_A_RESTART))
+            counters = before.queues[name]
+            if jobs >= MIN_LOST_JOBS and 100 * jobs >= MIN_LOST_PERCENT * counters.unfinished:
+                finding = _loss(counters, jobs, round_, commands)
+                events.append(Event(finding, [counters.queue], jobs, BEFORE_A_RESTART))
             else:
                 logger.debug(
-                    "%s: %d of %d jobs are gone, too few to report", name, jobs, mark.unfinished
+                    "%s: %d of %d jobs are gone, too few to report", name, jobs, counters.unfinished
                 )
     emptied = {name for name, jobs in losses.items() if jobs == before.queues[name].unfinished}
     emptied.update(str(queue) for event in events for queue in event.lost)
@@ -162,25 +164,25 @@ def _compare_nodes(
     current = {
         node.after.get("run_id", ""): _node_mark(node, round_.began) for node in round_.masters
     }
-    missing = {run_id: mark for run_id, mark in before.items() if run_id not in current}
+    missing = {run_id: counters for run_id, counters in before.items() if run_id not in current}
     findings: list[Diagnosis] = []
-    for run_id, mark in current.items():
+    for run_id, counters in current.items():
         if run_id in before:
-            findings += _compare_same_process(run_id, before[run_id], mark, commands)
+            findings += _compare_same_process(run_id, before[run_id], counters, commands)
         elif missing:  # otherwise it is a master that was not reached before
-            same_port = (run_id for run_id, node in missing.items() if node.port == mark.port)
+            same_port = (run_id for run_id, node in missing.items() if node.port == counters.port)
             old = missing.pop(next(same_port, next(iter(missing))))
-            is_restart = old.port == mark.port and mark.uptime <= round_.at - old.at + 1
+            is_restart = old.port == counters.port and counters.uptime <= round_.at - old.at + 1
             if is_restart:
-                findings.append(_restart(old, mark, commands))
+                findings.append(_restart(old, counters, commands))
             else:
-                findings.append(_failover(old, mark, commands))
+                findings.append(_failover(old, counters, commands))
     return missing | current, findings
 
 
 def _node_mark(master: ServerActivity, at: float) -> NodeMark:
     info = master.after
-    uptime = master.number("uptime_in_seconds")
+    uptime = master.get_info_number("uptime_in_seconds")
     role = info.get("role", "")
     flushes = replies.calls(info, "flushall", "flushdb")
     syncs: int | None = 0
@@ -190,7 +192,7 @@ def _node_mark(master: ServerActivity, at: float) -> NodeMark:
 
 
 def _compare_same_process(
-    run: str, old: NodeMark, new: NodeMark, commands: Commands
+    run_id: str, old: NodeMark, new: NodeMark, commands: Commands
 ) -> Iterator[Diagnosis]:
     if new.flushes > old.flushes and new.syncs is not None and new.syncs == old.syncs:
         yield Diagnosis(
@@ -203,7 +205,7 @@ def _compare_same_process(
             "give your cache its own Redis server, or deny its user FLUSHALL and FLUSHDB",
             since=old.at,
         )
-    if new.uptime < old.uptime and not run:  # some services hide the run id
+    if new.uptime < old.uptime and not run_id:  # some services hide the run id
         yield _restart(old, new, commands)
     elif new.role != old.role:
         yield _failover(old, new, commands)
@@ -235,49 +237,49 @@ def _failover(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
     )
 
 
-def _lost(mark: QueueMark, round_: Round) -> int:
+def _lost(counters: QueueMark, round_: Round) -> int:
     """Return how many unfinished jobs vanished without an event; 0 if that is unknown."""
-    queue = round_.queues.get(str(mark.queue))
+    queue = round_.queues.get(str(counters.queue))
     if queue is None:
         # An empty Bull queue with a custom prefix is not discovered, so its absence proves nothing.
-        is_known_when_empty = mark.events or mark.queue.prefix == "bull"
-        return mark.unfinished if round_.has_all_queues and is_known_when_empty else 0
+        is_known_when_empty = counters.events or counters.queue.prefix == "bull"
+        return counters.unfinished if round_.has_all_queues and is_known_when_empty else 0
     snapshot = queue.after
-    decrease = mark.unfinished - unfinished(snapshot.counts)
+    decrease = counters.unfinished - unfinished(snapshot.counts)
     if decrease <= 0:
         return 0
     activity = round_.activity.get(queue.name)
-    if mark.events and activity and activity.is_complete:
+    if counters.events and activity and activity.is_complete:
         return max(0, decrease - activity.settled)
     # Bull has no removal event, and events may have been missed, so use the sampled events.
-    window = round_.at - mark.at
+    window = round_.at - counters.at
     history = queue.history or History()
     events = history.events
     is_whole_stream = (
-        0 < mark.events <= snapshot.events <= len(events)
+        0 < counters.events <= snapshot.events <= len(events)
         and snapshot.events < snapshot.events_limit
     )
-    was_reset = snapshot.counter < mark.counter
+    was_reset = snapshot.counter < counters.counter
     reaches_last_round = events and events[0].age > window
     if was_reset or is_whole_stream or reaches_last_round:
-        return max(0, decrease - _ended(mark, history, window))
+        return max(0, decrease - _ended(counters, history, window))
     # The sample does not go back to the previous check. Every finished job writes an event, so use
     # the stream's growth as an upper bound.
     added = history.events_added
-    if added is None or mark.events_added is None or added < mark.events_added:
+    if added is None or counters.events_added is None or added < counters.events_added:
         return 0
-    return max(0, decrease - (added - mark.events_added))
+    return max(0, decrease - (added - counters.events_added))
 
 
-def _ended(mark: QueueMark, history: History, seconds: float) -> int:
+def _ended(counters: QueueMark, history: History, seconds: float) -> int:
     """Return how many previously counted jobs may have finished in the last `seconds`."""
     ended = 0
-    newer = set[str]()
+    new_job_ids = set[str]()
     for event in history.events:
         if event.kind == "added":
-            if mark.last_event_ms and history.time_ms(event) > mark.last_event_ms:
-                newer.add(event.job)
-        elif event.kind in FINAL_EVENTS and event.age <= seconds and event.job not in newer:
+            if counters.last_event_ms and history.time_ms(event) > counters.last_event_ms:
+                new_job_ids.add(event.job)
+        elif event.kind in FINAL_EVENTS and event.age <= seconds and event.job not in new_job_ids:
             ended += 1
     return ended
 
@@ -292,8 +294,8 @@ def _without_losses(cause: Diagnosis, before: Baseline, round_: Round) -> Diagno
 
 
 def _with_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands) -> Diagnosis:
-    worst = sorted(losses, key=lambda name: -losses[name])
-    names = listed([f"{losses[name]:,} in {name}" for name in worst], 10)
+    by_loss = sorted(losses, key=lambda name: -losses[name])
+    names = listed([f"{losses[name]:,} in {name}" for name in by_loss], 10)
     return replace(
         cause,
         severity=Severity.CRITICAL,
@@ -303,22 +305,24 @@ def _with_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands
     )
 
 
-def _loss(mark: QueueMark, jobs: int, round_: Round, commands: Commands) -> Diagnosis:
-    name = str(mark.queue)
-    how = "No event shows that they finished" if name in round_.queues else "The queue is gone too"
+def _loss(counters: QueueMark, jobs: int, round_: Round, commands: Commands) -> Diagnosis:
+    name = str(counters.queue)
+    detail = (
+        "No event shows that they finished" if name in round_.queues else "The queue is gone too"
+    )
     fields = (field for master in round_.masters for field in master.after)
     flush = "" if any(field.startswith("cmdstat_") for field in fields) else "FLUSHALL, "
     return Diagnosis(
         LOST,
         Severity.CRITICAL,
         "jobs were lost",
-        f"{name}: {'' if jobs == mark.unfinished else 'at least '}{jobs:,} of the "
-        f"{mark.unfinished:,} jobs that were unfinished at the previous check are gone. {how}",
+        f"{name}: {'' if jobs == counters.unfinished else 'at least '}{jobs:,} of the "
+        f"{counters.unfinished:,} jobs that were unfinished at the previous check are gone. {detail}",
         f"Jobs disappear like this after obliterate(), drain(), clean(), {flush}a manual DEL, or "
         "eviction.",
         _without_archive(commands),
-        since=mark.at,
-    ).about(mark.queue)
+        since=counters.at,
+    ).with_queue(counters.queue)
 
 
 def _without_archive(commands: Commands) -> str:
@@ -342,8 +346,8 @@ def is_known(
     ]
     new = [loss for loss in notice.finding.losses if loss.subject not in notified]
     for loss in new:
-        in_place = (event for event in recent if event.finding.place in loss.places)
-        if not any(loss.at <= event.at + NOTICED_SECONDS for event in in_place):
+        matching_events = (event for event in recent if event.finding.place in loss.places)
+        if not any(loss.at <= event.at + NOTICED_SECONDS for event in matching_events):
             return False
     return bool(notice.kind == "problem" and new)
 

@@ -59,10 +59,10 @@ def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagn
     """
     _begin_incidents(context)
     _drop_incidents(context)
-    stuck = retrying.stuck_names(context)
+    stuck_jobs = retrying.stuck_names(context)
     # jobs.failed is derived from events in `_any_failure` instead.
     from_doctor = [finding for finding in from_doctor if finding.id != "jobs.failed"]
-    if len(stuck) == 1:  # doctor would blame the whole queue
+    if len(stuck_jobs) == 1:  # doctor would blame the whole queue
         from_doctor = [finding for finding in from_doctor if finding.id != retrying.RETRYING]
     finding = (
         _crashing(context) or _counted(context, from_doctor) or _uncounted(context, from_doctor)
@@ -71,17 +71,19 @@ def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagn
 
     findings = [finding] if finding else []
     if finding is None or ALL_JOBS not in finding.subjects:
-        findings += (retrying.describe(context, name, backoff) for name, backoff in stuck.items())
-    elif len(stuck) > 1:
+        findings += (
+            retrying.describe(context, name, backoff) for name, backoff in stuck_jobs.items()
+        )
+    elif len(stuck_jobs) > 1:
         # An infrequent job that only failed with the rest of the queue must not delay resolution.
-        for name, backoff in stuck.items():
+        for name, backoff in stuck_jobs.items():
             if backoff.since >= (context.record.total.last_completed or 0) - context.every:
                 context.record.names[name].backoff = None
 
     # Clear finished incidents, so that they are reported at most once.
-    for runs in context.record.all_runs():
+    for runs in context.record.get_all_run_stats():
         if runs.failing and runs.failing.is_over:
-            runs.excuse()
+            runs.reset_failures()
     if findings:
         return findings
     # The digest has its own count of failed jobs.
@@ -95,7 +97,7 @@ def _log_counts(context: QueueContext) -> None:
     if logger.is_enabled and (total.pending or total.failing):
         logger.debug(
             "%s: failures: in_a_row=%d usual_share=%.3f incident=%s",
-            context.queue.name, total.failed_in_a_row, total.usual_share,
+            context.queue.name, total.failed_in_a_row, total.baseline_failure_rate,
             total.failing,
         )  # fmt: skip
         for name, window in total.windows.items():
@@ -111,23 +113,23 @@ def _begin_incidents(context: QueueContext) -> None:
         runs = schedule.runs
         if runs and runs.failed_in_a_row and not schedule.is_gone:
             is_rare = schedule.next_run - runs.last_run >= RARE_SECONDS
-            if is_rare and len(record.kin_of(schedule)) < MANY_SCHEDULERS:
-                runs.begin_failing()
+            if is_rare and len(record.find_sibling_schedulers(schedule)) < MANY_SCHEDULERS:
+                runs.start_incident()
 
     # With `failures=none`, an open alert must not hide the failure of another job name.
-    notified = context.notified.get(FAILING)
-    if context.queue.expected.tells_any_failure and notified and notified.id != "jobs.failed":
+    open_alert = context.notified.get(FAILING)
+    if context.queue.expected.tells_any_failure and open_alert and open_alert.id != "jobs.failed":
         for name in context.activity.failed_names.keys() & record.names.keys():
-            record.names[name].begin_failing()
+            record.names[name].start_incident()
 
-    for runs in record.all_runs():
+    for runs in record.get_all_run_stats():
         runs.check_streak(context.now, context.late_seconds)
 
     # The queue has more history than a job name, so its baseline may detect the failures first.
     if record.total.failing and not context.has_queue_wide_alert:
         for runs in record.names.values():
-            if runs.failed_in_a_row >= max(STREAK, MOST * record.total.failed_lately):
-                runs.begin_failing()
+            if runs.failed_in_a_row >= max(STREAK, MOST * record.total.recent_failures):
+                runs.start_incident()
 
 
 def _drop_incidents(context: QueueContext) -> None:
@@ -139,25 +141,25 @@ def _drop_incidents(context: QueueContext) -> None:
             subjects = {ALL_JOBS: (OTHER_NAMES, context.record.total)}
         context.affected += _affected(subjects)
 
-    for runs in context.record.all_runs():
-        failing = runs.failing
-        if failing is None:
+    for runs in context.record.get_all_run_stats():
+        incident = runs.failing
+        if incident is None:
             continue
-        if failing.is_over:
+        if incident.is_over:
             # Still report an incident that started and ended between checks, unless it is small or
             # old.
-            is_small = failing.failed - failing.retried < LONG_STREAK
+            is_small = incident.failed - incident.retried < LONG_STREAK
             is_old = (runs.last_failed or 0) < context.record.watched_since
             if is_small or is_old or FAILING in context.notified:
-                runs.excuse()
-        elif failing.completed_between:
+                runs.reset_failures()
+        elif incident.completed_between:
             # A failure rate that persists for days becomes the new baseline.
-            if context.now - failing.since > LAPSE:
-                runs.accept(failing)
+            if context.now - incident.since > LAPSE:
+                runs.accept_as_baseline(incident)
                 context.lapsed.add(FAILING)
         elif context.now - runs.last_run > LAPSE:
             # These jobs no longer run, so no success will ever end the incident.
-            runs.excuse()
+            runs.reset_failures()
             context.lapsed.add(FAILING)
 
 
@@ -180,14 +182,14 @@ def _subjects(context: QueueContext) -> Subjects:
     subjects = {}
     for name, runs in record.names.items():
         if runs.failing and name not in (UNNAMED, OTHER_NAMES):
-            subjects[context.subject_of(name)] = name, runs
+            subjects[context.get_job_label(name)] = name, runs
     for schedule in record.schedules.values():
         if schedule.runs and schedule.runs.failing and not schedule.is_gone:
             subjects[f"scheduler {schedule.title}"] = schedule.job_name, schedule.runs
-    return dict(sorted(subjects.items(), key=lambda item: -item[1][1].failed_lately))
+    return dict(sorted(subjects.items(), key=lambda item: -item[1][1].recent_failures))
 
 
-def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
+def _counted(context: QueueContext, doctor_findings: Sequence[Diagnosis]) -> Diagnosis | None:
     """Return a single finding for all incidents detected from the queue's job counts."""
     record = context.record
     total = record.total
@@ -195,23 +197,25 @@ def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnos
         # For job names that are succeeding again, the queue-wide counts determine recovery.
         for runs in record.names.values():
             if runs.failing and runs.failing.completed_in_a_row:
-                runs.excuse()
+                runs.reset_failures()
     subjects = _subjects(context)
     if not subjects and not total.failing:
         return None
 
     every_job_fails = _every_job_fails(context, subjects)
     if every_job_fails:
-        total.begin_failing()
+        total.start_incident()
 
     if every_job_fails or _is_queue_wide(context, subjects):
         # Names that fail along with the queue are not reported separately.
         # Schedulers still are, as long as some other jobs succeed.
-        covered = record.all_runs() if every_job_fails else record.names.values()
-        spared = _failing_on_their_own(record)
-        for runs in covered:
-            if runs is not total and not any(runs is record.names[name] for name in spared):
-                runs.excuse()
+        covered_runs = record.get_all_run_stats() if every_job_fails else record.names.values()
+        independent_names = _failing_on_their_own(record)
+        for runs in covered_runs:
+            if runs is not total and not any(
+                runs is record.names[name] for name in independent_names
+            ):
+                runs.reset_failures()
         subjects = {ALL_JOBS: (OTHER_NAMES, total)}
         for subject, (name, runs) in _subjects(context).items():
             if runs is not record.names.get(name):
@@ -219,17 +223,17 @@ def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnos
     else:
         # Don't report a job name's failures again as a queue-wide incident.
         total.failing = None
-        total.forget_pending()
+        total.discard_pending()
 
     context.certain.add(FAILING)
     finding = describe(context, subjects, every_job_fails=every_job_fails)
-    return with_reruns(explained(finding, context, from_doctor), context, _affected(subjects))
+    return with_reruns(explained(finding, context, doctor_findings), context, _affected(subjects))
 
 
 def _since_first_alert(context: QueueContext, finding: Diagnosis, *errors: str) -> AffectedJobs:
     """Select jobs from the start of the alert, for findings with no exact time range."""
-    notified = context.notified.get(FAILING)
-    first = notified if notified and notified.id == finding.id else finding
+    open_alert = context.notified.get(FAILING)
+    first = open_alert if open_alert and open_alert.id == finding.id else finding
     return AffectedJobs(first.since or context.now, signatures=errors)
 
 
@@ -242,8 +246,8 @@ def _name_of_streak(record: Record) -> str:
         if total.failed_in_a_row and (runs.last_failed or 0) >= total.first_in_row
     }
     name = max(streaks, key=streaks.__getitem__, default=UNNAMED)
-    own = streaks.get(name, 0)
-    is_nearly_all = own >= MOST * total.failed_in_a_row and total.failed_in_a_row - own < FEW
+    streak = streaks.get(name, 0)
+    is_nearly_all = streak >= MOST * total.failed_in_a_row and total.failed_in_a_row - streak < FEW
     return name if is_nearly_all else UNNAMED
 
 
@@ -263,16 +267,16 @@ def _failing_on_their_own(record: Record) -> list[str]:
 
 
 def _most_failures(subjects: Subjects) -> int:
-    return max((runs.failed_lately for _name, runs in subjects.values()), default=0)
+    return max((runs.recent_failures for _name, runs in subjects.values()), default=0)
 
 
 def _every_job_fails(context: QueueContext, subjects: Subjects) -> bool:
     record = context.record
     streak = record.total.failed_in_a_row
-    of_one_subject = _most_failures(subjects)
+    max_subject_failures = _most_failures(subjects)
 
     # On a quiet queue, one broken scheduler produces a streak on its own.
-    if len(subjects) == 1 and of_one_subject >= MOST * streak:
+    if len(subjects) == 1 and max_subject_failures >= MOST * streak:
         ((name, _runs),) = subjects.values()
         if any(schedule.job_name == name for schedule in record.schedules.values()):
             return False
@@ -286,7 +290,7 @@ def _every_job_fails(context: QueueContext, subjects: Subjects) -> bool:
     if streak >= LONG_STREAK:
         return True
     # Short streaks occur by chance in a long incident, so this must be at least half of it.
-    failures = max(of_one_subject, record.total.failed_lately)
+    failures = max(max_subject_failures, record.total.recent_failures)
     return streak >= STREAK and streak >= failures / 2
 
 
@@ -297,12 +301,12 @@ def _is_queue_wide(context: QueueContext, subjects: Subjects) -> bool:
     # An alert on the whole queue keeps its subject until it is resolved.
     if context.has_queue_wide_alert:
         return True
-    return _most_failures(subjects) < MOST * total.failed_lately
+    return _most_failures(subjects) < MOST * total.recent_failures
 
 
-def _uncounted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
+def _uncounted(context: QueueContext, doctor_findings: Sequence[Diagnosis]) -> Diagnosis | None:
     """Fall back to doctor's finding, with its affected jobs, if counts miss the problem."""
-    finding = _trusted_finding(context, from_doctor)
+    finding = _trusted_finding(context, doctor_findings)
     if finding is None or finding.id == "jobs.looping":
         return finding
     if finding.id == retrying.RETRYING:
@@ -321,29 +325,31 @@ def _uncounted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagn
     most_frequent = multimode(errors)[:1]
     has_usual_error = any(map(total.errors.get, most_frequent))
     # A sample alone cannot tell a bug from jobs that are meant to fail.
-    if finding.id == "jobs.failing" and not (has_usual_error or total.knows_usual_errors):
+    if finding.id == "jobs.failing" and not (has_usual_error or total.has_error_baseline):
         most_frequent = []
     affected = _since_first_alert(context, finding, *most_frequent)
     return with_reruns(finding, context, [replace(affected, has_usual_error=has_usual_error)])
 
 
-def _trusted_finding(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
+def _trusted_finding(
+    context: QueueContext, doctor_findings: Sequence[Diagnosis]
+) -> Diagnosis | None:
     """Return doctor's finding if the counts have a gap, or if jobs run and never finish."""
     record = context.record
-    notified = context.notified.get(FAILING)
-    for finding in from_doctor:
-        if finding.id == "jobs.stalling" and record.keeps_stalling(context.now):
+    open_alert = context.notified.get(FAILING)
+    for finding in doctor_findings:
+        if finding.id == "jobs.stalling" and record.is_stalling_repeatedly(context.now):
             return replace(finding, severity=Severity.SERIOUS, subjects=(ALL_JOBS,))
         if finding.severity is Severity.MINOR:
             continue
         # Jobs start but never finish. A few jobs in backoff are normal, though.
-        if finding.id in PUT_BACK and record.is_fruitless(context.now, context.every):
+        if finding.id in PUT_BACK and record.is_stuck_retrying(context.now, context.every):
             jobs = context.activity.retrying or context.queue.after.counts.get("delayed", 0)
             if jobs >= STREAK or finding.id != "jobs.retrying":
                 return replace(finding, severity=Severity.CRITICAL, subjects=(ALL_JOBS,))
         # Trust doctor if events were missed, and keep such an alert open until a job succeeds.
-        goes_on = notified and notified.id == finding.id and record.total.failed_in_a_row
-        if goes_on or not context.activity.is_complete:
+        is_ongoing = open_alert and open_alert.id == finding.id and record.total.failed_in_a_row
+        if is_ongoing or not context.activity.is_complete:
             return finding
     return None
 
@@ -352,7 +358,7 @@ def _any_failure(context: QueueContext) -> Diagnosis | None:
     """Return the finding for the `failures=none` rule, open until a later job completes."""
     total = context.record.total
     recent = context.activity.recent
-    notified = context.notified.get(FAILING)
+    open_alert = context.notified.get(FAILING)
     last = total.last_failed or 0
     if not context.queue.expected.tells_any_failure or last < context.record.watched_since - HOUR:
         return None
@@ -366,8 +372,8 @@ def _any_failure(context: QueueContext) -> Diagnosis | None:
         return with_reruns(finding, context, [affected])
     if context.now - last > LAPSE:
         context.lapsed.add(FAILING)
-    elif notified and notified.id == "jobs.failed" and total.failed_in_a_row:
-        return notified
+    elif open_alert and open_alert.id == "jobs.failed" and total.failed_in_a_row:
+        return open_alert
     return None
 
 
@@ -375,19 +381,19 @@ def _crashing(context: QueueContext) -> Diagnosis | None:
     """Return a finding if jobs keep stalling, and their workers keep being replaced."""
     record = context.record
     workers = context.workers
-    notified = context.notified.get(FAILING)
-    if not record.keeps_stalling(context.now) or workers is None:
+    open_alert = context.notified.get(FAILING)
+    if not record.is_stalling_repeatedly(context.now) or workers is None:
         return None
-    youngest = min((worker.age or 0 for worker in workers), default=0)
+    min_worker_age = min((worker.age or 0 for worker in workers), default=0)
     # If all workers have outlived the stalls, they are not crashing.
-    has_new_worker = youngest < context.now - record.stalls[1]
-    is_open = notified is not None and notified.id == CRASHING
+    has_new_worker = min_worker_age < context.now - record.stalls[1]
+    is_open = open_alert is not None and open_alert.id == CRASHING
     if not has_new_worker and not is_open:
         return None
 
     # The crashes explain the failed jobs too.
-    for runs in record.all_runs():
-        runs.excuse()
+    for runs in record.get_all_run_stats():
+        runs.reset_failures()
     causes = (
         "a job crashes the worker process",
         "the workers run out of memory",

@@ -58,10 +58,12 @@ def describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool
     else:
         what = "several kinds of jobs are failing"
 
-    do = expected.failure_advice(context.queue, context.commands)
+    advice = expected.failure_advice(context.queue, context.commands)
     if context.queue.failed_jobs:
         jobs = AffectedJobs(since, name=names[0] if len(names) == 1 else "")
-        do = reruns.find_step(LIST_FAILED, context.queue.queue, context.commands, jobs, "failed")
+        advice = reruns.find_step(
+            LIST_FAILED, context.queue.queue, context.commands, jobs, "failed"
+        )
 
     is_critical = every_job_fails or any(
         _stops_main_work(record, *jobs) for jobs in subjects.values()
@@ -72,7 +74,7 @@ def describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool
         what,
         f"{context.queue.name}: {sentences(*evidence)}",
         "A job that has used all its attempts is not retried automatically.",
-        do,
+        advice,
         since=since,
         subjects=tuple(subjects),
         job_names=tuple(names),
@@ -82,26 +84,26 @@ def describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool
 def _stops_main_work(record: Record, name: str, runs: Runs) -> bool:
     """Return whether the queue's most common job name is failing on every run."""
     is_scheduled = any(schedule.job_name == name for schedule in record.schedules.values())
-    all_fail = runs.failed_in_a_row >= max(STREAK, runs.failed_lately / 2)
+    all_fail = runs.failed_in_a_row >= max(STREAK, runs.recent_failures / 2)
     return all_fail and record.is_main_name(name) and not is_scheduled
 
 
 def _counts(runs: Runs) -> str:
-    failing = runs.failing or Failing(0)
-    finished = failing.failed + failing.completed_between
-    if failing.completed_between:
-        jobs = f"{failing.failed:,} of {finished:,} jobs ({failing.failed / finished:.0%})"
-    elif failing.failed > 1:
-        jobs = f"{failing.failed:,} jobs in a row"
+    incident = runs.failing or Failing(0)
+    finished = incident.failed + incident.completed_between
+    if incident.completed_between:
+        jobs = f"{incident.failed:,} of {finished:,} jobs ({incident.failed / finished:.0%})"
+    elif incident.failed > 1:
+        jobs = f"{incident.failed:,} jobs in a row"
     else:
         jobs = "1 job"
     facts = [f"{jobs} failed after all attempts"]
     if runs.usual_runs >= MIN_RUNS:
         percent = round(100 * runs.usual_failures / runs.usual_runs, 1)
         facts.append(f"the usual failure rate is {percent:g}%")
-    if failing.is_over:
+    if incident.is_over:
         facts.append(
-            f"{counted(failing.completed_in_a_row, 'job has', 'jobs have')} completed since"
+            f"{counted(incident.completed_in_a_row, 'job has', 'jobs have')} completed since"
         )
     return sentences(*facts)
 

@@ -68,5 +68,5 @@ def diagnose_mistakes(*mistakes: str) -> list[Diagnosis]:
 
 
 def _hint(word: str, names: Collection[str]) -> str:
-    close = closest(word, sorted(names))
-    return f'; did you mean "{printable(close)}"?' if close else ""
+    suggestion = closest(word, sorted(names))
+    return f'; did you mean "{printable(suggestion)}"?' if suggestion else ""

@@ -17,9 +17,9 @@ AFFECT_ALL_QUEUES = REFUSING_COMMANDS | {UNREACHABLE, "memory.used"}
 
 def unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
     """Return the finding for a check that could not examine the server."""
-    do = error.do
+    advice = error.do
     if has_answered and error.code == "target.unreachable":  # the address is known to be right
-        do = (
+        advice = (
             "check that Redis is running, and that the network allows connections to it\n"
             "If Redis has stopped, read its log, and start it again with the same data directory"
         )
@@ -31,7 +31,7 @@ def unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
         else "Redis is unreachable",
         without_passwords(f"{error.what}: {error.why}"),
         "If your application cannot connect either, no jobs are being added or processed.",
-        without_passwords(do, keep_users=True),
+        without_passwords(advice, keep_users=True),
     )
 
 
@@ -39,8 +39,8 @@ def with_affected_jobs(finding: Diagnosis, baseline: Baseline) -> Diagnosis:
     """Add the last known job counts to a finding that affects every queue."""
     if finding.id not in AFFECT_ALL_QUEUES or finding.node or not baseline.queues:
         return finding
-    fullest_first = sorted(baseline.queues.values(), key=lambda mark: -mark.unfinished)
-    names = listed([mark.queue.short for mark in fullest_first], MAX_NAMES_SHOWN)
+    fullest_first = sorted(baseline.queues.values(), key=lambda counters: -counters.unfinished)
+    names = listed([counters.queue.short_name for counters in fullest_first], MAX_NAMES_SHOWN)
     counts = (
         f"At the last count, the server had {counted(baseline.unfinished, 'unfinished job')} in "
         f"{counted(len(fullest_first), 'queue')} ({names})"

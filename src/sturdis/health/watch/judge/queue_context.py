@@ -66,7 +66,7 @@ class QueueContext:
         notified = self.notified.get(FAILING)
         return notified is not None and ALL_JOBS in notified.subjects
 
-    def subject_of(self, name: str) -> str:
+    def get_job_label(self, name: str) -> str:
         """Return the label for a job name in alerts, using its scheduler if it has one."""
         for schedule in reversed(self.record.schedules.values()):
             if schedule.job_name == name:

@@ -66,11 +66,11 @@ def promote_step(
 
 def _selections(affected: Sequence[AffectedJobs]) -> Iterator[list[str]]:
     """Yield non-overlapping filter arguments for each job name and error."""
-    of_all_names = {error for jobs in affected if not jobs.name for error in jobs.signatures}
+    queue_wide_errors = {error for jobs in affected if not jobs.name for error in jobs.signatures}
     groups: dict[tuple[str, str], list[AffectedJobs]] = {}
     for jobs in affected:
         for error in jobs.signatures or (ANY_ERROR,):
-            name = "" if error in of_all_names else jobs.name
+            name = "" if error in queue_wide_errors else jobs.name
             groups.setdefault((name, error), []).append(jobs)
     for (name, error), group in groups.items():
         since = min(jobs.since for jobs in group)

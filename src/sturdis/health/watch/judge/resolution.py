@@ -51,27 +51,27 @@ def with_round(
     if queue is None:
         return counts
     activity = round_.activity.get(finding.place, QueueActivity())
-    kept = queue.failed_jobs
+    stored_failures = queue.failed_jobs
     recent = activity.recent
     if counts is None:
         if finding.id in ABOUT_FAILURES:  # include the failures that triggered it
             recent = replace(recent, failed=max(recent.failed, activity.failed_lately))
-        kept_before = max(0, kept - max(0, recent.failed - recent.retried))
+        kept_before = max(0, stored_failures - max(0, recent.failed - recent.retried))
         counts = IncidentCounts(kept_before, job_names=frozenset(finding.job_names))
         recent = replace(recent, completed=0)  # they completed before the problem was found
     stalled = len(queue.after.unlocked) if finding.id == "jobs.stalled" else 0
-    is_named = counts.job_names and finding.job_names
+    has_job_names = counts.job_names and finding.job_names
     # Later checks have more accurate errors and end times for the same failures.
-    newer = round_.affected.get(finding.place, ()) if finding.id in ABOUT_FAILURES else ()
-    affected = {(jobs.name, jobs.since): jobs for jobs in (*counts.affected, *newer)}
+    latest_affected = round_.affected.get(finding.place, ()) if finding.id in ABOUT_FAILURES else ()
+    affected = {(jobs.name, jobs.since): jobs for jobs in (*counts.affected, *latest_affected)}
     return replace(
         counts,
-        most_kept=max(counts.most_kept, kept),
+        most_kept=max(counts.most_kept, stored_failures),
         completed=counts.completed + recent.completed,
         failed=counts.failed + recent.failed,
         removed=counts.removed + recent.removed,
         retried=counts.retried + recent.retried,
-        job_names=counts.job_names.union(finding.job_names) if is_named else frozenset(),
+        job_names=counts.job_names.union(finding.job_names) if has_job_names else frozenset(),
         stalled=max(counts.stalled, stalled),
         affected=tuple(affected.values())[-MAX_AFFECTED:],
     )
@@ -81,18 +81,18 @@ def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: C
     """Add a summary of failed, dropped and unfinished jobs to a resolution notice."""
     finding = end.finding
     queue = round_.queues.get(finding.place)
-    kept = queue.failed_jobs if queue else 0
+    stored_failures = queue.failed_jobs if queue else 0
     # With a removeOnFail limit the `failed` set stops growing, so the events count too.
     failed = max(counts.failed, counts.most_kept - counts.kept_before)
     sentences = []
     outcome = ""
     retry = ""
-    unretried = max(failed - counts.retried, kept - counts.kept_before, 0)
+    unretried = max(failed - counts.retried, stored_failures - counts.kept_before, 0)
     period = _period(counts, finding, round_.at)
     affected = [replace(jobs, until=jobs.until or round_.at) for jobs in counts.affected]
-    if queue and kept and unretried:
-        sentences.append(f"The queue has {counted(kept, 'failed job')}.")
-        if unretried < kept:
+    if queue and stored_failures and unretried:
+        sentences.append(f"The queue has {counted(stored_failures, 'failed job')}.")
+        if unretried < stored_failures:
             sentences.append(
                 f"At least {unretried:,} of them failed during the incident, including any "
                 "unrelated failures."
@@ -109,7 +109,7 @@ def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: C
         )
         retry = steps(retry, reruns.promote_step(purpose, queue.queue, commands, attempts))
         outcome = outcome or IN_BACKOFF
-    if dropped := _dropped(counts, failed, kept):
+    if dropped := _dropped(counts, failed, stored_failures):
         sentences.append(dropped)
         outcome = DROPPED
     if counts.removed:
@@ -128,8 +128,8 @@ def _queue_state(queue: QueueSamples, round_: Round) -> str:
         f"{jobs_are(queue.after.held or queue.after.waiting)} waiting now, "
         f"{counts.get('active', 0):,} active and {counts.get('delayed', 0):,} delayed"
     )
-    if round_.sees_workers(queue):
-        state += f", with {counted(len(round_.workers_of(queue)), 'worker')}"
+    if round_.can_list_all_workers(queue):
+        state += f", with {counted(len(round_.get_workers(queue)), 'worker')}"
     return f"{state}."
 
 
@@ -154,16 +154,18 @@ def _failed_advice(
 ) -> str:
     purpose = "retry the jobs that failed with this incident's error"
     if retry := reruns.retry_step(purpose, queue, commands, affected):
-        others = "jobs that failed earlier or with other errors are not included. List all errors"
-        return steps(retry, step(others, queue_task(commands, "show", queue)))
+        other_errors_hint = (
+            "jobs that failed earlier or with other errors are not included. List all errors"
+        )
+        return steps(retry, step(other_errors_hint, queue_task(commands, "show", queue)))
     purpose = "list the jobs that failed during the incident, and decide which ones to retry"
     return reruns.find_step(purpose, queue, commands, period, "failed")
 
 
-def _dropped(counts: IncidentCounts, failed: int, kept: int) -> str:
-    if (gone := failed - max(counts.most_kept, counts.retried + kept)) > 0:
+def _dropped(counts: IncidentCounts, failed: int, stored_failures: int) -> str:
+    if (deleted := failed - max(counts.most_kept, counts.retried + stored_failures)) > 0:
         return (
-            f"At least {counted(gone, 'failed job')} {'is' if gone == 1 else 'are'} not in the "
+            f"At least {counted(deleted, 'failed job')} {'is' if deleted == 1 else 'are'} not in the "
             "queue. Unless you retried them, they were deleted, for example by removeOnFail."
         )
     if (unknown := counts.stalled - counts.completed - failed) > 0:

@@ -73,7 +73,7 @@ def describe(context: QueueContext, name: str, backoff: Backoff) -> Diagnosis:
             reruns.promote_step(PROMOTE, queue, context.commands, [affected]),
         ),
         since=backoff.since,
-        subjects=(context.subject_of(name),),
+        subjects=(context.get_job_label(name),),
         job_names=(affected.name,) if affected.name else (),
     )
     # An alert on the whole queue already covers these jobs, or will once their attempts run out.

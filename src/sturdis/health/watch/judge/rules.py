@@ -54,9 +54,9 @@ def judge_round(
         expectations: The user's per-queue rules.
         commands: Builds the suggested commands.
     """
-    by_place: dict[str, list[Diagnosis]] = defaultdict(list)
+    by_queue: dict[str, list[Diagnosis]] = defaultdict(list)
     for finding in round_.diagnoses.found:
-        by_place[finding.place].append(finding)
+        by_queue[finding.place].append(finding)
     incidents: dict[str, dict[str, Diagnosis]] = defaultdict(dict)
     for finding in notified:
         incidents[finding.place][symptom_of(finding)] = finding
@@ -68,34 +68,34 @@ def judge_round(
     lapsed: set[tuple[str, str]] = set()
     certain: set[tuple[str, str]] = set()
     for name in sorted(tallies.keys() & round_.queues.keys()):
-        tally, now = tallies[name]
+        counts, now = tallies[name]
         samples = round_.queues[name]
-        samples = replace(samples, expected=expectations.of(samples.queue))
-        activity[name] = tally.end_round(samples.after, now)
+        samples = replace(samples, expected=expectations.for_queue(samples.queue))
+        activity[name] = counts.end_round(samples.after, now)
         context = QueueContext(
             queue=samples,
-            record=tally.record,
+            record=counts.record,
             activity=activity[name],
             now=now,
-            every=tally.every,
+            every=counts.every,
             commands=commands,
             notified=incidents[name],
-            workers=round_.workers_of(samples) if round_.sees_workers(samples) else None,
+            workers=round_.get_workers(samples) if round_.can_list_all_workers(samples) else None,
             is_server_stopped=round_.is_stopped,
         )
-        alerts = judge(context, by_place[name])
-        _log_decision(context, by_place[name], alerts)
-        by_place[name] = [finding.about(samples.queue) for finding in alerts]
-        unusual += [finding.about(samples.queue) for finding in context.unusual]
+        alerts = judge(context, by_queue[name])
+        _log_decision(context, by_queue[name], alerts)
+        by_queue[name] = [finding.with_queue(samples.queue) for finding in alerts]
+        unusual += [finding.with_queue(samples.queue) for finding in context.unusual]
         affected[name] = context.affected
         if not samples.is_examined:
             suspected += (
-                finding.about(samples.queue) for finding in safety_net.from_counts(context)
+                finding.with_queue(samples.queue) for finding in safety_net.from_counts(context)
             )
         lapsed.update((symptom, name) for symptom in context.lapsed)
         certain.update((symptom, name) for symptom in context.certain)
 
-    findings = ranked([finding for name in sorted(by_place) for finding in by_place[name]])
+    findings = ranked([finding for name in sorted(by_queue) for finding in by_queue[name]])
     return replace(
         round_,
         diagnoses=replace(round_.diagnoses, found=findings),
@@ -109,7 +109,7 @@ def judge_round(
 
 
 def _log_decision(
-    context: QueueContext, from_doctor: Sequence[Diagnosis], alerts: Sequence[Diagnosis]
+    context: QueueContext, doctor_findings: Sequence[Diagnosis], alerts: Sequence[Diagnosis]
 ) -> None:
     if logger.is_enabled:
         logger.debug(
@@ -118,7 +118,7 @@ def _log_decision(
             context.queue.after.waiting,
             context.activity.wait,
             context.activity.is_complete,
-            [finding.id for finding in from_doctor],
+            [finding.id for finding in doctor_findings],
             [finding.id for finding in alerts],
             [finding.id for finding in context.unusual],
         )
@@ -126,22 +126,22 @@ def _log_decision(
 
 def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
     """Return the findings of a queue. Those with the same symptom become one alert."""
-    about_waiting = [finding for finding in from_doctor if symptom_of(finding) == WAITING]
-    about_failing = [finding for finding in from_doctor if symptom_of(finding) == FAILING]
+    waiting_findings = [finding for finding in from_doctor if symptom_of(finding) == WAITING]
+    failure_findings = [finding for finding in from_doctor if symptom_of(finding) == FAILING]
     others = [finding for finding in from_doctor if symptom_of(finding) not in (WAITING, FAILING)]
     others = _with_absent(others, context)
     others += _scheduler_gone(context)
     _note_quiet_producer(context)
 
     # Failures come first, because they can be the reason why other jobs wait.
-    failing_alerts = failing.judge(context, about_failing)
+    failing_alerts = failing.judge(context, failure_findings)
     is_failing = bool(failing_alerts) and _fails_right_now(context)
-    waiting_alert = waiting.judge(context, about_waiting, is_failing=is_failing)
+    waiting_alert = waiting.judge(context, waiting_findings, is_failing=is_failing)
     is_postponed = any(finding.id == "jobs.postponed" for finding in others)
     is_in_backoff = bool(failing_alerts) and context.activity.retrying != 0
-    pile_alert = delayed.judge(context, is_explained=is_postponed or is_in_backoff)
+    delayed_alert = delayed.judge(context, is_explained=is_postponed or is_in_backoff)
 
-    alerts = (waiting_alert, *failing_alerts, pile_alert, *others)
+    alerts = (waiting_alert, *failing_alerts, delayed_alert, *others)
     findings = [finding for finding in alerts if finding]
     if waiting_alert is None:
         return findings
@@ -155,7 +155,7 @@ def _fails_right_now(context: QueueContext) -> bool:
     if context.now - (record.total.last_failed or 0) < context.late_seconds:
         return True
     # Jobs that retry or stall have not reached `failed` yet, but they occupy the workers.
-    return bool(record.first_put_back) or record.keeps_stalling(context.now)
+    return bool(record.first_put_back) or record.is_stalling_repeatedly(context.now)
 
 
 def _last_completed(context: QueueContext, name: str) -> float:
@@ -171,13 +171,15 @@ def _with_absent(findings: list[Diagnosis], context: QueueContext) -> list[Diagn
     `doctor`'s own finding is preferred, since it may reach further back.
     """
     record = context.record
-    from_doctor = {finding.subjects: finding for finding in findings if finding.id == "jobs.absent"}
+    doctor_findings = {
+        finding.subjects: finding for finding in findings if finding.id == "jobs.absent"
+    }
     findings = [finding for finding in findings if finding.id != "jobs.absent"]
     job_names = {*record.names, *(schedule.job_name for schedule in record.schedules.values())}
     for name, interval in context.queue.expected.runs_every.items():
         if context.now - _last_completed(context, name) <= interval:
             continue
-        finding = from_doctor.get((expected.job_named(name),)) or _missed_run(
+        finding = doctor_findings.get((expected.job_named(name),)) or _missed_run(
             context, name, interval
         )
         if finding:
@@ -188,15 +190,17 @@ def _with_absent(findings: list[Diagnosis], context: QueueContext) -> list[Diagn
 def _missed_run(context: QueueContext, name: str, interval: float) -> Diagnosis | None:
     """Return the finding for a job that was not seen to complete within its interval."""
     last_run = max(_last_completed(context, name), context.record.since)
-    notified = context.notified.get("jobs.absent")
-    is_open = notified is not None and expected.job_named(name) in notified.subjects
+    open_alert = context.notified.get("jobs.absent")
+    is_open = open_alert is not None and expected.job_named(name) in open_alert.subjects
     # It may have run while events were missed. That prevents an alert, but does not resolve one.
     if not is_open:
         last_run = max(last_run, context.record.last_gap)
         if context.now - last_run <= interval:
             return None
-    absence = context.now - last_run
-    return expected.no_run(context.queue, name, absence, last_run + interval, context.commands)
+    absent_seconds = context.now - last_run
+    return expected.no_run(
+        context.queue, name, absent_seconds, last_run + interval, context.commands
+    )
 
 
 def _scheduler_gone(context: QueueContext) -> Iterator[Diagnosis]:
@@ -204,11 +208,13 @@ def _scheduler_gone(context: QueueContext) -> Iterator[Diagnosis]:
     schedules = context.record.schedules
     missing = []
     for member, schedule in [*schedules.items()]:
-        absence = context.now - schedule.last_seen
+        absent_seconds = context.now - schedule.last_seen
         # A deployment may remove all schedulers, and add them again.
-        if not schedule.is_gone or absence < min(waiting.DEPLOYMENT_SECONDS, 2 * context.every):
+        if not schedule.is_gone or absent_seconds < min(
+            waiting.DEPLOYMENT_SECONDS, 2 * context.every
+        ):
             continue
-        if absence > LAPSE_SECONDS:
+        if absent_seconds > LAPSE_SECONDS:
             # Nobody has added it again, so it was removed on purpose.
             context.lapsed.add(SCHEDULER_GONE)
             del schedules[member]
@@ -222,19 +228,19 @@ def _scheduler_gone(context: QueueContext) -> Iterator[Diagnosis]:
         yield _gone(sorted(missing, key=lambda schedule: -schedule.last_seen), context)
 
 
-def _was_permanent(gone: Schedule, context: QueueContext) -> bool:
+def _was_permanent(schedule: Schedule, context: QueueContext) -> bool:
     """Return whether a missing scheduler was meant to be permanent."""
-    notified = context.notified.get(SCHEDULER_GONE)
-    if notified and f"scheduler {gone.title}" in notified.subjects:
+    open_alert = context.notified.get(SCHEDULER_GONE)
+    if open_alert and f"scheduler {schedule.title}" in open_alert.subjects:
         return True
     # It had a limit or an end date, or had already stopped firing.
-    if gone.is_finite or gone.next_run < gone.last_seen - HOUR:
+    if schedule.is_finite or schedule.next_run < schedule.last_seen - HOUR:
         return False
     # Similar schedulers remain, so the application adds and removes them, such as one per customer.
-    if not all(other.is_gone for other in context.record.kin_of(gone)):
+    if not all(other.is_gone for other in context.record.find_sibling_schedulers(schedule)):
         return False
-    existed_at_start = gone.first_seen - context.record.watched_since < 1
-    return existed_at_start or gone.last_seen - gone.first_seen >= DAY
+    existed_at_start = schedule.first_seen - context.record.watched_since < 1
+    return existed_at_start or schedule.last_seen - schedule.first_seen >= DAY
 
 
 def _gone(schedules: Sequence[Schedule], context: QueueContext) -> Diagnosis:
@@ -261,9 +267,9 @@ def _gone(schedules: Sequence[Schedule], context: QueueContext) -> Diagnosis:
 def _note_quiet_producer(context: QueueContext) -> None:
     """Add an idle producer to the digest instead of alerting, since it may be a holiday."""
     arrivals = context.record.arrivals
-    notified = context.notified.get(PRODUCER_STOPPED)
+    open_alert = context.notified.get(PRODUCER_STOPPED)
     # Close an alert that 0.3.0 has left open.
-    if notified and arrivals.last <= (notified.since or 0):
+    if open_alert and arrivals.last <= (open_alert.since or 0):
         context.lapsed.add(PRODUCER_STOPPED)
     if context.queue.expected.runs_every or not arrivals.is_quiet(context.now, context.every):
         return

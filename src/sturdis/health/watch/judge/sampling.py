@@ -41,7 +41,7 @@ def is_troubled(
     # Examining every queue during each deployment would be expensive, and could raise no alert.
     are_workers_gone = not has_workers and now - record.last_served >= DEPLOYMENT_SECONDS
     if queue.waiting or queue.counts.get("paused"):
-        if expected.accepted_wait is not None and tally.wait(queue, now) > expected.accepted_wait:
+        if expected.allowed_wait is not None and tally.wait(queue, now) > expected.allowed_wait:
             return True
         if queue.is_paused:
             return True
@@ -53,10 +53,10 @@ def is_troubled(
             return True
     if queue.counts.get("active") and are_workers_gone:
         return True
-    if record.is_fruitless(now, tally.every) and tally.kinds["active"]:
+    if record.is_stuck_retrying(now, tally.every) and tally.kinds["active"]:
         return True
-    is_failing = any(runs.failing or runs.is_suspect for runs in record.all_runs())
-    return is_failing or record.keeps_stalling(now)
+    is_failing = any(runs.failing or runs.is_suspect for runs in record.get_all_run_stats())
+    return is_failing or record.is_stalling_repeatedly(now)
 
 
 def hints(
@@ -66,8 +66,8 @@ def hints(
     if before is None:
         yield "new"
     else:
-        gone = unfinished(before.counts) - unfinished(queue.counts) - tally.settled
-        if gone > 0 or queue.counter < before.counter:
+        missing_jobs = unfinished(before.counts) - unfinished(queue.counts) - tally.settled
+        if missing_jobs > 0 or queue.counter < before.counter:
             yield "fewer jobs"
         if queue.counts != before.counts and not tally.kinds and tally.was_idle:
             yield "changed without an event"
@@ -76,7 +76,7 @@ def hints(
     if not tally.is_complete:
         yield "missed events"
     yield from (kind for kind in ODD_EVENTS if tally.kinds[kind])
-    if tally.record.is_fruitless(now, tally.every):
+    if tally.record.is_stuck_retrying(now, tally.every):
         yield "fruitless"
     started = tally.earliest_start(queue.counts.get("active", 0))
     if queue.counts.get("active") and now - (started or 0) >= OVERLONG_SECONDS:
@@ -97,15 +97,15 @@ class SamplingBackoff:
     def is_due(self, current: list[str], round_number: int) -> bool:
         """Return whether the backoff has expired for any of the `current` hints."""
         self._due = {
-            hint: (due, pause)
-            for hint, (due, pause) in self._due.items()
+            hint: (due, backoff)
+            for hint, (due, backoff) in self._due.items()
             if round_number < due + TURN_ROUNDS
         }
         if not any(round_number >= self._due.get(hint, (0, 0))[0] for hint in current):
             return False
         for hint in current:
-            pause = min(LONGEST_PAUSE, 4 * self._due.get(hint, (0, 1))[1])
-            self._due[hint] = round_number + pause, pause
+            backoff = min(LONGEST_PAUSE, 4 * self._due.get(hint, (0, 1))[1])
+            self._due[hint] = round_number + backoff, backoff
         return True
 
 
@@ -114,26 +114,27 @@ def mean_commands(first: Round, commands: int) -> int:
 
     The first check samples every queue. After that, only one in `TURN_ROUNDS` does.
     """
-    counting = SERVER_COMMANDS * len(first.masters) + QUEUE_COMMANDS * len(first.queues)
-    with_findings = {finding.place for finding in first.diagnoses.found if finding.queue}
-    sampling = SAMPLE_COMMANDS * len(with_findings)
-    return min(commands, round(counting + sampling + commands / TURN_ROUNDS))
+    base_commands = SERVER_COMMANDS * len(first.masters) + QUEUE_COMMANDS * len(first.queues)
+    affected_queues = {finding.place for finding in first.diagnoses.found if finding.queue}
+    sample_commands = SAMPLE_COMMANDS * len(affected_queues)
+    return min(commands, round(base_commands + sample_commands + commands / TURN_ROUNDS))
 
 
 def is_strained(before: Mapping[str, str], after: Mapping[str, str], seconds: float) -> bool:
     """Return whether two readings of INFO give a reason to sample the server over time."""
     interval = ServerActivity(seconds, before, after)
-    refused = any(
-        replies.errors(after, word) > replies.errors(before, word) for word in REFUSED_WRITES
+    has_rejections = any(
+        replies.errors(after, error_code) > replies.errors(before, error_code)
+        for error_code in REFUSED_WRITES
     )
     scripts_before, scripts_after = interval.script_errors
     return (
-        refused
+        has_rejections
         or scripts_after > scripts_before
-        or interval.risen("aof_delayed_fsync") > 0
-        or interval.risen("rejected_connections") > 0
+        or interval.get_counter_delta("aof_delayed_fsync") > 0
+        or interval.get_counter_delta("rejected_connections") > 0
         or replies.calls(after, "keys") > replies.calls(before, "keys")
-        or interval.risen("total_connections_received") > CHURN * max(2.0, seconds)
+        or interval.get_counter_delta("total_connections_received") > CHURN * max(2.0, seconds)
         or _processor_seconds(after) - _processor_seconds(before) > BUSY_SHARE * max(1.0, seconds)
     )
 

@@ -113,7 +113,7 @@ class Tracked(Struct, frozen=True):
         return bool(self.consecutive_rounds or self.notified_urgency)
 
     @property
-    def hold(self) -> int:
+    def checks_to_resolve(self) -> int:
         """How many rounds must confirm the finding's absence before it counts as resolved."""
         if self.ends:
             doublings = min(self.ends - 1, 10)
@@ -142,8 +142,8 @@ def advance(
         commands: Builds the retry commands in resolution notices.
     """
     current = _current(tracked, findings)
-    after = {}
-    due = []
+    updated = {}
+    due_notices = []
     for key in {**current, **tracked}:
         entry: Tracked | None
         if key in current:
@@ -151,20 +151,20 @@ def advance(
             if kind := _notice_due(entry, round_, repeat_seconds):
                 notice = Notice(kind, round_.at, entry.finding, _remark(entry), incident=key)
                 is_escalation = bool(entry.notified_urgency) and kind != "reminder"
-                due.append(replace(notice, is_escalation=is_escalation))
+                due_notices.append(replace(notice, is_escalation=is_escalation))
                 entry = _mark_notified(entry, round_.at)
         else:
             entry = _after_absence(tracked[key], round_)
             if entry and entry.finding.place in emptied:
                 entry = replace(entry, is_deleted=True)
-            if entry and entry.notified_urgency and entry.absent >= entry.hold:
+            if entry and entry.notified_urgency and entry.absent >= entry.checks_to_resolve:
                 _log(entry, "resolved")
-                due.append(replace(_resolution(entry, round_, commands), incident=key))
+                due_notices.append(replace(_resolution(entry, round_, commands), incident=key))
                 entry = replace(entry, notified_urgency=0, absent=0, ends=entry.ends + 1, toll=None)
         if entry:
-            after[key] = entry
-    still_open = [other.finding for other in after.values() if other.notified_urgency]
-    return after, [_with_open_problems(notice, still_open) for notice in due]
+            updated[key] = entry
+    still_open = [other.finding for other in updated.values() if other.notified_urgency]
+    return updated, [_with_open_problems(notice, still_open) for notice in due_notices]
 
 
 def _log(tracked: Tracked, decision: str) -> None:
@@ -191,17 +191,18 @@ def _with_open_problems(notice: Notice, still_open: Iterable[Diagnosis]) -> Noti
     """Add related open problems to a resolution, so that it is not read as an all-clear."""
     if notice.kind != "resolved":
         return notice
-    ended = notice.finding
+    resolved_finding = notice.finding
     others = [
         finding.what
         for finding in still_open
-        if (finding.place or finding.id, finding.node) == (ended.place or ended.id, ended.node)
+        if (finding.place or finding.id, finding.node)
+        == (resolved_finding.place or resolved_finding.id, resolved_finding.node)
         and is_problem(finding)
     ]
     if not others:
         return notice
     note = f"Still open: {'; '.join(others)}. {notice.note}".rstrip()
-    outcome = notice.ending if notice.needs_attention else ANOTHER_IS_OPEN
+    outcome = notice.effective_outcome if notice.needs_attention else ANOTHER_IS_OPEN
     return replace(notice, note=note, outcome=outcome)
 
 
@@ -209,13 +210,13 @@ def _merged(first: Diagnosis, other: Diagnosis) -> Diagnosis:
     """Return one finding for two with the same key: the first, with the subjects of both."""
     if set(other.subjects) <= set(first.subjects):
         return first
-    is_named = first.job_names and other.job_names
+    has_job_names = first.job_names and other.job_names
     return replace(
         first,
         seen=f"{first.seen}\n{other.seen.removeprefix(f'{other.place}: ')}",
         do=advice.merged((first.do, other.do)),
         subjects=(*first.subjects, *other.subjects),
-        job_names=(*first.job_names, *other.job_names) if is_named else (),
+        job_names=(*first.job_names, *other.job_names) if has_job_names else (),
     )
 
 
@@ -233,7 +234,7 @@ def _mark_notified(tracked: Tracked, now: float) -> Tracked:
 
 def awaits_full_check(tracked: Tracked, round_: Round) -> bool:
     """Return whether a finding is only still open because keys were sampled, not scanned."""
-    spots = round_.blind_spots(tracked.finding) - tracked.blind_spots
+    spots = round_.get_blind_spots(tracked.finding) - tracked.blind_spots
     is_ending = tracked.notified_urgency and not tracked.consecutive_rounds
     return bool(is_ending and spots and spots <= SAMPLED)
 
@@ -241,9 +242,12 @@ def awaits_full_check(tracked: Tracked, round_: Round) -> bool:
 def _remark(tracked: Tracked) -> str:
     """Return a note if the finding is flapping or affects new jobs or schedulers."""
     if tracked.ends and not tracked.notified_urgency:
-        return FLAPS.format(tracked.hold)
+        return FLAPS.format(tracked.checks_to_resolve)
     if tracked.notified_urgency and tracked.new_subjects:
-        names = ["the whole queue" if new == ALL_JOBS else new for new in tracked.new_subjects]
+        names = [
+            "the whole queue" if subject == ALL_JOBS else subject
+            for subject in tracked.new_subjects
+        ]
         return ALSO.format(listed(names, SUBJECTS_NAMED))
     return ""
 
@@ -251,12 +255,14 @@ def _remark(tracked: Tracked) -> str:
 def _resolution(tracked: Tracked, round_: Round, commands: Commands) -> Notice:
     """Return the notice that a finding has ended, with how it ended and what is left to do."""
     finding = tracked.notified_as or tracked.finding
-    how = _resolution_note(tracked)
-    end = Notice("resolved", round_.at, finding, how, outcome=notices.DOUBTFUL_ENDS.get(how, ""))
-    end = replace(end, recovery=recovery.describe(finding, how, round_))
+    note = _resolution_note(tracked)
+    notice = Notice(
+        "resolved", round_.at, finding, note, outcome=notices.DOUBTFUL_ENDS.get(note, "")
+    )
+    notice = replace(notice, recovery=recovery.describe(finding, note, round_))
     if tracked.toll and is_problem(finding):
-        return resolution.with_remains(end, tracked.toll, round_, commands)
-    return end
+        return resolution.with_remains(notice, tracked.toll, round_, commands)
+    return notice
 
 
 def _resolution_note(tracked: Tracked) -> str:
@@ -271,31 +277,31 @@ def _resolution_note(tracked: Tracked) -> str:
     return "" if tracked.is_cured else DOUBTS.get(tracked.finding.id, "")
 
 
-def _after_detection(before: Tracked | None, finding: Diagnosis, round_: Round) -> Tracked:
+def _after_detection(previous: Tracked | None, finding: Diagnosis, round_: Round) -> Tracked:
     """Update a finding that this round detected."""
-    before = before or Tracked(finding)
+    previous = previous or Tracked(finding)
 
     # An open incident keeps its start and its counts.
     since = finding.since
     counts = None
-    if before.is_open:
-        since = before.finding.since
-        counts = before.toll
+    if previous.is_open:
+        since = previous.finding.since
+        counts = previous.toll
 
-    consecutive_rounds = before.consecutive_rounds + 1
+    consecutive_rounds = previous.consecutive_rounds + 1
     notified_as = None
-    if before.notified_urgency:
-        notified_as = before.notified_as or before.finding
+    if previous.notified_urgency:
+        notified_as = previous.notified_as or previous.finding
         # A change of urgency must be confirmed like a new finding.
-        if urgency(before.finding) != urgency(finding):
+        if urgency(previous.finding) != urgency(finding):
             consecutive_rounds = 1
 
-    notified_subjects = _notified_subjects(before, finding)
-    confirmed = _confirmed_subjects(before, finding, round_)
+    notified_subjects = _notified_subjects(previous, finding)
+    confirmed = _confirmed_subjects(previous, finding, round_)
     return replace(
-        before,
+        previous,
         finding=replace(finding, since=since or round_.at),
-        blind_spots=round_.harmless_spots(finding),
+        blind_spots=round_.get_ignorable_blind_spots(finding),
         consecutive_rounds=consecutive_rounds,
         absent=0,
         seen_at=round_.at,
@@ -323,28 +329,28 @@ def _eased(tracked: Tracked) -> Tracked:
     return replace(tracked, notified_urgency=level, easings=tracked.easings + 1)
 
 
-def _notified_subjects(before: Tracked, finding: Diagnosis) -> dict[str, int]:
+def _notified_subjects(previous: Tracked, finding: Diagnosis) -> dict[str, int]:
     """Return the subjects already reported, with how many checks each has been absent."""
-    if not before.notified_urgency:
+    if not previous.notified_urgency:
         return {}
     subjects = {}
-    for subject, absent in before.notified_subjects.items():
+    for subject, absent in previous.notified_subjects.items():
         # A flapping subject is notified again only after a long absence.
         if absent < FLAPPING_HOLD:
             subjects[subject] = 0 if subject in finding.subjects else absent + 1
     # Alerts sent by version 0.3.0 were stored with different subjects.
-    if not before.notified_as and finding.id == "jobs.failing":
+    if not previous.notified_as and finding.id == "jobs.failing":
         subjects |= dict.fromkeys(finding.subjects, 0)
     return subjects
 
 
-def _confirmed_subjects(before: Tracked, finding: Diagnosis, round_: Round) -> list[str]:
+def _confirmed_subjects(previous: Tracked, finding: Diagnosis, round_: Round) -> list[str]:
     """Return the subjects that are certain, or that the previous round detected too."""
     if _is_certain(finding, round_):
         return [*finding.subjects]
-    if not before.consecutive_rounds:
+    if not previous.consecutive_rounds:
         return []
-    return [subject for subject in finding.subjects if subject in before.finding.subjects]
+    return [subject for subject in finding.subjects if subject in previous.finding.subjects]
 
 
 def _is_certain(finding: Diagnosis, round_: Round) -> bool:
@@ -359,7 +365,7 @@ def _notice_due(tracked: Tracked, round_: Round, repeat_seconds: float) -> Kind 
     if urgency(finding) > tracked.notified_urgency or tracked.new_subjects:
         _log(tracked, f"to be sent, because {_what_changed(tracked)}")
         return "problem" if is_problem(finding) else "risk"
-    is_critical = finding.is_wrong_now and finding.severity is Severity.CRITICAL
+    is_critical = finding.is_active_problem and finding.severity is Severity.CRITICAL
     if is_critical and round_.at - tracked.notified_at >= repeat_seconds:
         _log(tracked, "a reminder is due")
         return "reminder"
@@ -385,7 +391,7 @@ def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
             return replace(tracked, consecutive_rounds=0, absent=tracked.absent + 1)
         return None
 
-    is_ruled_out = round_.rules_out(finding, tracked.blind_spots)
+    is_ruled_out = round_.can_rule_out(finding, tracked.blind_spots)
     if not is_ruled_out:
         _log(tracked, "stays open, because this check could not have detected it")
     elif round_.has_all_keys:
@@ -421,14 +427,14 @@ def _works_again(tracked: Tracked, queue: QueueSamples, round_: Round) -> bool:
     if DOUBTS[finding.id] == notices.STILL_PAUSED:
         return not queue.after.is_paused
     if DOUBTS[finding.id] == notices.NOT_COMPLETED:
-        ends = [round_.at - age for age in history.completions]
-        last = max([activity.total.last_completed or 0, *ends])
+        completion_times = [round_.at - age for age in history.completions]
+        last = max([activity.total.last_completed or 0, *completion_times])
         return bool(activity.recent.completed) or last > (finding.since or 0)
 
     if activity.started:
         return True
     # Allow an extra second, since rounds vary in length.
     since_detection = round_.at - tracked.seen_at + 1
-    if history.last_work is not None and history.last_work < since_detection:
+    if history.last_activity_age is not None and history.last_activity_age < since_detection:
         return True
-    return finding.id == "workers.none" and bool(round_.workers_of(queue))
+    return finding.id == "workers.none" and bool(round_.get_workers(queue))

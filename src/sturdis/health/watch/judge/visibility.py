@@ -93,19 +93,19 @@ def compare(
         findings = [finding for finding in findings if finding.id in before.lost]
     visible = before.visible | {check.check for check in diagnoses.passed}
     if round_.masters:
-        unseen = (*diagnoses.unseen, *diagnoses.accepted_unseen)
-        visible |= SUBJECTS.keys() - {name for reason in unseen for name in reason.ids}
-    sight = Visibility(visible, frozenset(finding.id for finding in findings), followers)
-    return sight, findings, replace(round_, lapsed=lapsed)
+        unavailable = (*diagnoses.unseen, *diagnoses.accepted_unseen)
+        visible |= SUBJECTS.keys() - {name for reason in unavailable for name in reason.ids}
+    visibility = Visibility(visible, frozenset(finding.id for finding in findings), followers)
+    return visibility, findings, replace(round_, lapsed=lapsed)
 
 
 def _hidden(
     visible: frozenset[str], round_: Round, commands: Commands, reported: set[str]
 ) -> Iterator[Diagnosis]:
     reasons: dict[str, str] = {}
-    for unseen in round_.diagnoses.unseen:
-        for name in visible.intersection(ids_of(unseen)) - reported - ESTIMATES:
-            reasons.setdefault(name if name in SUBJECTS else CHECKS, unseen.reason)
+    for unavailable in round_.diagnoses.unseen:
+        for name in visible.intersection(ids_of(unavailable)) - reported - ESTIMATES:
+            reasons.setdefault(name if name in SUBJECTS else CHECKS, unavailable.reason)
     for name, reason in sorted(reasons.items()):
         if name == CHECKS and reason in (reasons[other] for other in reasons.keys() - {CHECKS}):
             continue
@@ -160,8 +160,8 @@ def _missed(
         what = "the backup has stopped"
         evidence = "the backup process is no longer connected to the server"
         why = "Jobs that are added now are not backed up."
-    do = (
+    advice = (
         "check its log, and restart it if it has stopped\n"
         f"Then check that it has reconnected:\n  {commands.redis('info', 'replication')}"
     )
-    yield Diagnosis(name, Severity.SERIOUS, what, evidence, why, do, since=group.missed_since)
+    yield Diagnosis(name, Severity.SERIOUS, what, evidence, why, advice, since=group.missed_since)

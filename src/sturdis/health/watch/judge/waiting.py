@@ -76,20 +76,22 @@ def judge(
         from_doctor: Its findings on waiting jobs, the worst first.
         is_failing: Whether its jobs fail just now, which accounts for a backlog.
     """
-    stop = _stop(context, from_doctor)
+    stop_finding = _stop(context, from_doctor)
     # Doctor is not run on a queue whose workers have only just left.
     is_deploying = context.lacks_workers and not context.queue.is_examined
-    _note_service(context, has_stop=stop is not None or is_deploying)
+    _note_service(context, has_stop=stop_finding is not None or is_deploying)
 
-    if stop:
-        if _outlasts_deployment(context, stop):
-            return stop
+    if stop_finding:
+        if _outlasts_deployment(context, stop_finding):
+            return stop_finding
         # Keep an open alert open, but start no new one.
-        logger.debug("%s: %s may be a deployment, so no new alert", context.queue.name, stop.id)
+        logger.debug(
+            "%s: %s may be a deployment, so no new alert", context.queue.name, stop_finding.id
+        )
         return context.notified.get(WAITING)
 
     # The user's limit replaces the learned one. Doctor has already applied it to its findings.
-    accepted_wait = context.queue.expected.accepted_wait
+    accepted_wait = context.queue.expected.allowed_wait
     if accepted_wait is not None:
         if from_doctor and context.activity.wait > accepted_wait:
             return from_doctor[0]
@@ -111,10 +113,10 @@ def _still_slow(context: QueueContext) -> Diagnosis | None:
         return None
     if context.now - context.record.waits.last_incident > STILL_SLOW * context.late_seconds:
         return None
-    slow = _slow_jobs(context, notified.since or 0)
-    if not slow or not context.record.total.slow_duration:
+    slowdowns = _slow_jobs(context, notified.since or 0)
+    if not slowdowns or not context.record.total.slow_duration:
         return None
-    evidence = sentences(f"{jobs_are(context.queue.after.waiting)} waiting", *slow)
+    evidence = sentences(f"{jobs_are(context.queue.after.waiting)} waiting", *slowdowns)
     what = "jobs are still taking longer than usual"
     return replace(
         notified, what=what, seen=f"{context.queue.name}: {evidence}", why=SLOW_CAUSES, do=SLOW_FIX
@@ -143,26 +145,29 @@ def _note_service(context: QueueContext, *, has_stop: bool) -> None:
     if has_stop or context.is_server_stopped or context.queue.after.is_paused:
         # A backlog that builds up during an outage does not indicate slow workers.
         if record.waits.backlog:
-            record.waits.backlog.explain(context.now)
+            record.waits.backlog.mark_queue_stopped(context.now)
         return
-    round_began = max(record.watched_since, context.now - context.every)
-    if any(map(has_started_up, context.workers or ())) or record.waits.last_fetch > round_began:
+    round_started_at = max(record.watched_since, context.now - context.every)
+    if (
+        any(map(has_started_up, context.workers or ()))
+        or record.waits.last_fetch > round_started_at
+    ):
         record.last_served = context.now
 
 
-def _outlasts_deployment(context: QueueContext, stop: Diagnosis) -> bool:
+def _outlasts_deployment(context: QueueContext, stop_finding: Diagnosis) -> bool:
     # Workers are taking jobs, so they are not being replaced.
     if context.workers and context.activity.started:
         return True
     # The user's limit also applies during a deployment.
-    accepted_wait = context.queue.expected.accepted_wait
+    accepted_wait = context.queue.expected.allowed_wait
     if accepted_wait and context.activity.wait > accepted_wait:
         return True
     if context.now - context.record.last_served < DEPLOYMENT_SECONDS:
         return False
 
     # If no worker was ever seen, estimate the length of the outage from the age of the next job.
-    waiting_since = stop.since or 0
+    waiting_since = stop_finding.since or 0
     if added_ms := context.queue.after.added_ms:
         waiting_since = added_ms / 1000
     return context.now - waiting_since >= min(DEPLOYMENT_SECONDS, 2 * context.every)
@@ -187,7 +192,7 @@ def _why_late(
 ) -> str | None:
     """Return the reason to alert on a backlog (for the debug log), or None if it is fine."""
     waits = context.record.waits
-    late = context.late_seconds
+    late_seconds = context.late_seconds
     has_many_jobs = context.queue.after.waiting >= MANY_JOBS
     observed_seconds = context.now - (backlog.counted_since or context.now)
     # A job that always runs long holds others up, so the limits below grow with it.
@@ -205,21 +210,21 @@ def _why_late(
         # Wait longer if few jobs are affected, or if their usual duration is unknown.
         factor = STANDING if has_many_jobs and longest_run else STANDING_WITH_FEW
         idle_seconds = min(observed_seconds, context.now - waits.last_fetch)
-        if idle_seconds >= max(late * factor, 5 * longest_run):
+        if idle_seconds >= max(late_seconds * factor, 5 * longest_run):
             return "no job is fetched"
 
-        if has_many_jobs and observed_seconds >= late:
-            fewest_fetches = FALLEN * waits.usual_jobs * observed_seconds / context.every
-            if backlog.fetched < fewest_fetches and observed_seconds >= FEW * longest_run:
+        if has_many_jobs and observed_seconds >= late_seconds:
+            min_fetches = FALLEN * waits.usual_jobs * observed_seconds / context.every
+            if backlog.fetched < min_fetches and observed_seconds >= FEW * longest_run:
                 return "throughput has fallen"
             if _slow_jobs(context, backlog.counted_since):
                 return "jobs take longer than usual"
 
     # The workers seem fine. A batch that is draining gets more time than a backlog that grows.
-    has_grown_lately = context.now - backlog.last_growth < max(late, FEW * longest_run)
+    has_grown_lately = context.now - backlog.last_growth < max(late_seconds, FEW * longest_run)
     is_growing = has_many_jobs and backlog.growths > FEW and has_grown_lately
     factor = GROWING if is_growing else DRAINING
-    limit = max(late * factor, 2 * waits.usual_peak, FEW * longest_run)
+    limit = max(late_seconds * factor, 2 * waits.usual_peak, FEW * longest_run)
     if min(observed_seconds, context.activity.wait) >= limit:
         return f"jobs wait longer than {limit:.0f}s"
     return None
@@ -272,14 +277,14 @@ def _note_unusual(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> No
 
 def _note_slowdown(context: QueueContext) -> None:
     """Add a digest entry for jobs that have become much slower without causing an alert."""
-    slower = [
+    slowdowns = [
         _slowdown(name, runs, runs.duration)
         for name, runs in context.record.names.items()
         if runs.slow_duration and runs.duration >= max(1.0, 2 * runs.usual_duration)
         if runs.last_run > context.now - context.every
     ]
-    if slower:
-        evidence = f"{context.queue.name}: {sentences(*slower)}"
+    if slowdowns:
+        evidence = f"{context.queue.name}: {sentences(*slowdowns)}"
         what = "jobs have become slower"
         context.unusual.append(
             Diagnosis("jobs.slow", Severity.MINOR, what, evidence, SLOW_CAUSES, SLOW_FIX)
@@ -293,11 +298,11 @@ def _slowdown(name: str, runs: Runs, duration: float) -> str:
 
 
 def _slow_jobs(context: QueueContext, since: float) -> list[str]:
-    slow = []
+    slowdowns = []
     for name, runs in context.record.names.items():
         if runs.last_run >= since and (duration := runs.slow_duration):
-            slow.append(_slowdown(name, runs, duration))
-    return slow
+            slowdowns.append(_slowdown(name, runs, duration))
+    return slowdowns
 
 
 def _backlog(context: QueueContext, backlog: Backlog) -> Diagnosis:
@@ -308,24 +313,24 @@ def _backlog(context: QueueContext, backlog: Backlog) -> Diagnosis:
     if waits.usual is not None:
         evidence += f" (usually {lasting_precisely(waits.usual)})"
     what = "jobs are waiting too long"
-    do = "run more workers, or move bulk jobs to their own queue"
+    advice = "run more workers, or move bulk jobs to their own queue"
     why = possible(("more jobs are being added than usual", "fewer workers are running"))
-    if slow := _slow_jobs(context, backlog.counted_since):
+    if slowdowns := _slow_jobs(context, backlog.counted_since):
         what = "jobs are taking longer than usual, and a backlog has built up"
-        evidence = sentences(evidence, *slow)
+        evidence = sentences(evidence, *slowdowns)
         why = SLOW_CAUSES
-        do = SLOW_FIX
+        advice = SLOW_FIX
     elif queue.after.is_limited:
         why = "The queue has a rate limit. If the limit is reached, more workers will not help."
-        do = f"check the rate limit, which your application sets with {limit_option(queue)}"
+        advice = f"check the rate limit, which your application sets with {limit_option(queue)}"
     elif context.now - waits.last_fetch >= STANDING * context.late_seconds:
         what = "jobs are waiting, but none is being picked up"
         why = f"If the active jobs are not expected to take this long, {HANGS}."
-        do = RESTART
+        advice = RESTART
     elif backlog.is_explained and queue.after.waiting < backlog.most_jobs:
         what = "the workers are catching up after an outage"
         why = "Jobs are being processed again, and the backlog is shrinking."
-    show = queue_task(context.commands, "show", queue.queue)
-    do += f"\nCheck whether the backlog is shrinking:\n  {show}"
-    do += f"\n{expected.wait_hint(queue.queue, context.activity.wait)}"
-    return Diagnosis(BACKLOG, Severity.SERIOUS, what, evidence, why, do, since=backlog.since)
+    show_command = queue_task(context.commands, "show", queue.queue)
+    advice += f"\nCheck whether the backlog is shrinking:\n  {show_command}"
+    advice += f"\n{expected.wait_hint(queue.queue, context.activity.wait)}"
+    return Diagnosis(BACKLOG, Severity.SERIOUS, what, evidence, why, advice, since=backlog.since)

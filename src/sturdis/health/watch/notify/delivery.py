@@ -107,8 +107,8 @@ class Destination:
         For a pager, `incident` is the deduplication key.
         """
         if isinstance(self._service, Webhook):
-            return self._service.post(json.dumps(message.values()).encode())
-        service = self.for_incident(incident, "trigger") if incident else self._service
+            return self._service.post(json.dumps(message.to_dict()).encode())
+        service = self.create_incident_client(incident, "trigger") if incident else self._service
         plugin: Any = service[0]  # plugins differ in their attributes
         # Options in the URL take precedence over ours.
         options = parse_qs(self._url.partition("?")[2].lower())
@@ -124,13 +124,13 @@ class Destination:
             post_length = set_body_limit(plugin, SINGLE_POSTS[kind])
             if post_length == SINGLE_POSTS[kind]:  # else Apprise has kept a lower limit
                 posts = 1
-        room = posts * (post_length - len(title) - RESERVED_CHARACTERS) - len(message.link)
+        max_length = posts * (post_length - len(title) - RESERVED_CHARACTERS) - len(message.link)
         render, body_format = _markup(plugin, options)
-        texts = [message.summary(room)]
+        texts = [message.summary(max_length)]
         if kind == "NotifyDiscord":
             # Apprise would escape each part after splitting, which can exceed the limit.
-            post_room = post_length - utf16_length(title + message.link) - RESERVED_CHARACTERS
-            texts = split_posts(texts[0], post_room, render)
+            max_post_length = post_length - utf16_length(title + message.link) - RESERVED_CHARACTERS
+            texts = split_posts(texts[0], max_post_length, render)
         bodies = [inert(render(text)) for text in texts]
         bodies[-1] = f"{bodies[-1]}\n{message.link}".rstrip()
         for body in bodies:
@@ -141,9 +141,9 @@ class Destination:
 
     def resolve(self, incident: str) -> str:
         """Resolve a pager incident. Return the failure reason, or an empty string on success."""
-        return _failure(self.for_incident(incident, "resolve").notify(RESOLVED))
+        return _failure(self.create_incident_client(incident, "resolve").notify(RESOLVED))
 
-    def for_incident(self, key: str, action: str) -> "Apprise":
+    def create_incident_client(self, key: str, action: str) -> "Apprise":
         """Return an Apprise client that sends `action`, trigger or resolve, for an incident."""
         separator = "&" if "?" in self._url else "?"
         return _apprise_service(f"{self._url}{separator}dedup={key}&action={action}", self.name)
@@ -192,7 +192,7 @@ def _failure(result: "AppriseResult") -> str:
 
 def _level(message: Message) -> str:
     """Return the Apprise notification type, which services map to a color or urgency."""
-    if message.groups[0][0].ending == RESOLVED and message.priority is Priority.LOW:
+    if message.groups[0][0].effective_outcome == RESOLVED and message.priority is Priority.LOW:
         return "success"
     return {Priority.URGENT: "failure", Priority.HIGH: "warning"}.get(message.priority, "info")
 
@@ -226,14 +226,14 @@ class Webhook:
 
     def post(self, body: bytes) -> str:
         """POST a JSON body. Return the failure reason, or an empty string on success."""
-        return self._call(body)
+        return self._send_request(body)
 
-    def beat(self) -> str:
+    def send_heartbeat(self) -> str:
         """GET the URL as a heartbeat. Return why it was not recorded, or an empty string."""
         self.is_rate_limited = False
-        return self._call(None)
+        return self._send_request(None)
 
-    def _ping_result(self, reply: bytes) -> str:
+    def _handle_ping_reply(self, reply: bytes) -> str:
         ignored = IGNORED_PING.match(reply)
         # Healthchecks can be self-hosted, so only its reply identifies it. Other monitors may
         # expect a ping after every check.
@@ -242,7 +242,7 @@ class Webhook:
         self.is_rate_limited = reply.startswith(RATE_LIMITED_PING)
         return f'the monitor did not record the ping: "{ignored[0].decode()}"' if ignored else ""
 
-    def _call(self, body: bytes | None) -> str:
+    def _send_request(self, body: bytes | None) -> str:
         # Omit the redirect handler, which would turn the POST into a GET without the body.
         opener = urllib.request.OpenerDirector()
         opener.add_handler(urllib.request.ProxyHandler({} if self.host in LOOPBACK else None))
@@ -251,12 +251,12 @@ class Webhook:
             opener.add_handler(urllib.request.HTTPSHandler(context=certificates.client_context()))
         request = urllib.request.Request(self._url, body, self._headers)  # noqa: S310  http(s)
         try:
-            with opener.open(request, timeout=TIMEOUT_SECONDS) as answer:
-                if answer.status == http.HTTPStatus.TOO_MANY_REQUESTS:
+            with opener.open(request, timeout=TIMEOUT_SECONDS) as response:
+                if response.status == http.HTTPStatus.TOO_MANY_REQUESTS:
                     self.next_beat = time.monotonic() + PING_SECONDS
-                if not 200 <= answer.status < 300:  # noqa: PLR2004
-                    return f"HTTP status {answer.status}"
-                return self._ping_result(answer.read(40)) if body is None else ""
+                if not 200 <= response.status < 300:  # noqa: PLR2004
+                    return f"HTTP status {response.status}"
+                return self._handle_ping_reply(response.read(40)) if body is None else ""
         except (OSError, ValueError, http.client.HTTPException) as error:
             cause = error.reason if isinstance(error, URLError) else error
             # A TLS error's message may name the host, so only its code is returned.

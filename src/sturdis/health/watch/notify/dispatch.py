@@ -44,7 +44,7 @@ class Deployment(Struct, frozen=True):
     board: str = ""
     """The URL of the team's bull-board."""
 
-    def message(self, target: str, notices: Sequence[Notice]) -> Message:
+    def build_message(self, target: str, notices: Sequence[Notice]) -> Message:
         """Build a message from notices, adding this deployment's name and link."""
         return Message(target, notices, self.name, self.page)
 
@@ -73,11 +73,11 @@ class Dispatcher:
     ) -> None:
         self._destinations, self._heartbeat, self._deployment = destinations, heartbeat, deployment
         self._folder, self._state, self._warn = folder, state, warn
-        self._saving = threading.Lock()
+        self._save_lock = threading.Lock()
         self.silenced_until: float | None = None
-        former = incidents.of_earlier_release(state.target, state.findings.values())
+        legacy_incidents = incidents.of_earlier_release(state.target, state.findings.values())
         state.incidents = {
-            pager.key: state.incidents.get(pager.key, dict(former))
+            pager.key: state.incidents.get(pager.key, dict(legacy_incidents))
             for pager in destinations
             if pager.is_pager
         }
@@ -123,28 +123,28 @@ class Dispatcher:
 
         An earlier watcher may have opened them and then lost its state.
         """
-        for opened in self._state.incidents.values():
+        for open_incidents in self._state.incidents.values():
             for incident in incidents.possible(queues):
-                opened.setdefault(incident, self._key(incident))
+                open_incidents.setdefault(incident, self._get_dedup_key(incident))
 
-    def _key(self, incident: str) -> str:
+    def _get_dedup_key(self, incident: str) -> str:
         """Return an incident's deduplication key, which all watchers of a server share."""
         return fingerprint(f"{self._state.target} {self._deployment.name} {incident}")
 
     def deliver(self) -> bool:
         """Send each destination its queued notices, and return whether all succeeded."""
-        due = () if self.silenced_until else self._destinations
+        destinations = () if self.silenced_until else self._destinations
         # Ctrl-C waits for the threads, so that a message that was sent is recorded as sent.
-        with ThreadPoolExecutor(len(due) or 1) as pool:
-            return all(list(pool.map(self._deliver_to, due)))
+        with ThreadPoolExecutor(len(destinations) or 1) as pool:
+            return all(list(pool.map(self._deliver_to, destinations)))
 
-    def beat(self) -> bool:
+    def send_heartbeat(self) -> bool:
         """Call the heartbeat, if there is one; return False if that failed."""
         failure = ""
         if heartbeat := self._heartbeat:
             if time.monotonic() < heartbeat.next_beat:
                 return not self._state.heartbeat_failure
-            failure = heartbeat.beat()
+            failure = heartbeat.send_heartbeat()
             # The monitor has just recorded other pings, such as those from before a restart.
             if heartbeat.is_rate_limited:
                 failure = ""
@@ -156,10 +156,14 @@ class Dispatcher:
         return not failure
 
     def _deliver_to(self, destination: Destination) -> bool:
-        failure = self._page(destination) if destination.is_pager else self._send(destination)
+        failure = (
+            self._sync_pager_incidents(destination)
+            if destination.is_pager
+            else self._send(destination)
+        )
         if failure:
             logger.debug("%s failed, retrying at the next check", destination.name)
-            with self._saving:
+            with self._save_lock:
                 self._warn(
                     f"{destination.name} failed, and is retried at the next check: {failure}"
                 )
@@ -169,42 +173,46 @@ class Dispatcher:
         state = self._state
         if not (notices := state.outbox[destination.key]):
             return ""
-        if not (failure := destination.send(self._deployment.message(state.target, notices))):
+        if not (failure := destination.send(self._deployment.build_message(state.target, notices))):
             logger.debug("%s: delivered, notices=%d", destination.name, len(notices))
             state.outbox[destination.key] = []
             self._save()
         return failure
 
-    def _page(self, pager: Destination) -> str:
+    def _sync_pager_incidents(self, pager: Destination) -> str:
         """Trigger pager incidents for queued notices, and resolve those that have ended."""
         state = self._state
-        opened, failure = dict(state.incidents[pager.key]), ""
+        open_incidents, failure = dict(state.incidents[pager.key]), ""
         by_incident: dict[str, list[Notice]] = {}
         for notice in state.outbox[pager.key]:
             by_incident.setdefault(incidents.of_notice(notice), []).append(notice)
         by_incident.pop("", None)
         for incident, notices in list(by_incident.items()):
-            key = opened.get(incident) or self._key(incident)
-            if failure := pager.send(self._deployment.message(state.target, notices), key):
+            key = open_incidents.get(incident) or self._get_dedup_key(incident)
+            if failure := pager.send(self._deployment.build_message(state.target, notices), key):
                 break
             logger.debug("%s: delivered, notices=%d", pager.name, len(notices))
             del by_incident[incident]
             if notices[0].kind != "event":
-                opened[incident] = key
+                open_incidents[incident] = key
         still_open = incidents.holding(state.findings.values())
-        ended = [] if failure else [incident for incident in opened if incident not in still_open]
+        ended = (
+            []
+            if failure
+            else [incident for incident in open_incidents if incident not in still_open]
+        )
         for incident in ended[:MAX_RESOLVES_PER_ROUND]:
-            if failure := pager.resolve(opened[incident]):
+            if failure := pager.resolve(open_incidents[incident]):
                 break
-            del opened[incident]
+            del open_incidents[incident]
         unsent = [notice for notices in by_incident.values() for notice in notices]
-        if (unsent, opened) != (state.outbox[pager.key], state.incidents[pager.key]):
-            state.outbox[pager.key], state.incidents[pager.key] = unsent, opened
+        if (unsent, open_incidents) != (state.outbox[pager.key], state.incidents[pager.key]):
+            state.outbox[pager.key], state.incidents[pager.key] = unsent, open_incidents
             self._save()
         return failure
 
     def _save(self) -> None:
-        with self._saving:
+        with self._save_lock:
             try:
                 self._folder.save(self._state)
             except OutputError as error:  # keep notifying even if the disk is full

@@ -55,8 +55,8 @@ def holding(findings: Iterable[Tracked]) -> set[str]:
 
 def possible(queues: Iterable[str]) -> list[str]:
     """List all possible incident names for a server with these queues, excluding events."""
-    places = [*(f"server {part}" for part in SERVER_PARTS), *(f"queue {name}" for name in queues)]
-    return [RISKS, *(f"{place} {level}" for place in places for level in LEVELS)]
+    scopes = [*(f"server {part}" for part in SERVER_PARTS), *(f"queue {name}" for name in queues)]
+    return [RISKS, *(f"{scope} {level}" for scope in scopes for level in LEVELS)]
 
 
 def of_earlier_release(target: str, findings: Iterable[Tracked]) -> Mapping[str, str]:

@@ -56,7 +56,7 @@ class Message(Struct, frozen=True, dict=True):
         for notice in self.notices:
             finding = notice.finding
             # A group shows only its first queue's note, so the note is part of the key.
-            note = notice.resolution_headline if notice.ending else notice.note
+            note = notice.resolution_headline if notice.effective_outcome else notice.note
             key = notice.at, notice.kind, finding.id, finding.what, finding.severity, note
             groups.setdefault(key[:2] if notice.kind == "digest" else key, []).append(notice)
         latest = {notice.key: notice.at for notice in self.notices if notice.kind != "digest"}
@@ -78,19 +78,19 @@ class Message(Struct, frozen=True, dict=True):
     @property
     def link(self) -> str:
         """The dashboard URL, if any, filtered by queue if all notices are about one queue."""
-        places = {notice.finding.place for notice in self.notices}
-        if not self.page or len(places) > 1 or "" in places:
+        locations = {notice.finding.place for notice in self.notices}
+        if not self.page or len(locations) > 1 or "" in locations:
             return self.page
-        query = urlencode({"queue": places.pop()}, errors="replace")
+        query = urlencode({"queue": locations.pop()}, errors="replace")
         return f"{self.page}{'&' if '?' in self.page else '?'}{query}"
 
     @property
     def title(self) -> str:
         """One line with the deployment, the queue, and the most urgent notice."""
-        places = (short_place(group[0].finding) or group[0].finding.id for group in self.groups)
-        _first, *others = dict.fromkeys(places)
-        more = f" (also: {shortened(listed(others, 2), 80)})" if others else ""
-        return shortened(self._first_line, TITLE_LENGTH - len(more)) + more
+        locations = (short_place(group[0].finding) or group[0].finding.id for group in self.groups)
+        _first, *others = dict.fromkeys(locations)
+        suffix = f" (also: {shortened(listed(others, 2), 80)})" if others else ""
+        return shortened(self._first_line, TITLE_LENGTH - len(suffix)) + suffix
 
     @property
     def _first_line(self) -> str:
@@ -100,7 +100,7 @@ class Message(Struct, frozen=True, dict=True):
     @property
     def body(self) -> str:
         """The full, unshortened message as plain text."""
-        text = self._text([Detail.FULL] * len(self.groups))
+        text = self._render_text([Detail.FULL] * len(self.groups))
         return "\n".join(filter(None, (self._first_line, text, self.link)))
 
     def summary(self, limit: float = inf) -> str:
@@ -111,35 +111,37 @@ class Message(Struct, frozen=True, dict=True):
         """
         details = [Detail.CAUSES] * len(self.groups)
         sizes = [_size(paragraph(group, Detail.CAUSES) + "\n") for group in self.groups]
-        undos = {n for n, group in enumerate(self.groups) if any(map(brings_jobs_back, group))}
-        room = limit - _size(SHORTENED)
+        recovery_indexes = {
+            n for n, group in enumerate(self.groups) if any(map(brings_jobs_back, group))
+        }
+        available_bytes = limit - _size(SHORTENED)
         steps: list[tuple[Detail, float, set[int]]] = [
-            (Detail.ALL_STEPS, min(room, PHONE_LENGTH), {0}),
-            (Detail.ALL_STEPS, room, set()),
-            (Detail.ALL_FACTS, room, undos),
-            (Detail.FIRST_STEP, room, set()),
-            (Detail.FIRST_FACTS, room, undos),
-            (Detail.FIRST_FACTS, room, set()),
-            (Detail.HEADLINE, room, set()),
+            (Detail.ALL_STEPS, min(available_bytes, PHONE_LENGTH), {0}),
+            (Detail.ALL_STEPS, available_bytes, set()),
+            (Detail.ALL_FACTS, available_bytes, recovery_indexes),
+            (Detail.FIRST_STEP, available_bytes, set()),
+            (Detail.FIRST_FACTS, available_bytes, recovery_indexes),
+            (Detail.FIRST_FACTS, available_bytes, set()),
+            (Detail.HEADLINE, available_bytes, set()),
         ]
-        for detail, most, spared in steps:
-            for number in reversed(range(len(details))):
-                if sum(sizes) > most and number not in spared:
-                    details[number] = min(detail, details[number])
-                    sizes[number] = _size(paragraph(self.groups[number], details[number]) + "\n")
-        lines = self._text(details).split("\n")
+        for detail, max_bytes, exempt_indexes in steps:
+            for index in reversed(range(len(details))):
+                if sum(sizes) > max_bytes and index not in exempt_indexes:
+                    details[index] = min(detail, details[index])
+                    sizes[index] = _size(paragraph(self.groups[index], details[index]) + "\n")
+        lines = self._render_text(details).split("\n")
         if min(details) < Detail.CAUSES:
             lines.append(SHORTENED)
         while lines[1:] and _size("\n".join(lines)) > limit:  # only whole lines are dropped
             del lines[-2]
         return "\n".join(lines)
 
-    def _text(self, details: Sequence[Detail]) -> str:
+    def _render_text(self, details: Sequence[Detail]) -> str:
         first, *others = map(paragraph, self.groups, details)
         below_title = first.partition("\n")[2]
         return visible("\n\n".join(filter(None, (below_title, *others))))
 
-    def values(self) -> dict[str, object]:
+    def to_dict(self) -> dict[str, object]:
         """Return the JSON body of a webhook."""
         return {
             "format": formats.FIRST,
@@ -149,7 +151,7 @@ class Message(Struct, frozen=True, dict=True):
             "text": inert("\n".join(filter(None, (self.title, self.summary(), self.link)))),
             "priority": self.priority.name.lower(),
             "link": self.link or None,
-            "notices": [notice.values() for notice in self.notices],
+            "notices": [notice.to_dict() for notice in self.notices],
         }
 
 

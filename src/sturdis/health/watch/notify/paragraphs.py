@@ -47,8 +47,8 @@ def headline(group: Group) -> str:
     first = group[0]
     if first.kind == "digest":
         return "Daily digest"
-    places = (short_place(notice.finding) for notice in group)
-    names = listed([shortened(place) for place in places if place], QUEUES_NAMED)
+    locations = (short_place(notice.finding) for notice in group)
+    names = listed([shortened(location) for location in locations if location], QUEUES_NAMED)
     if first.kind == "resolved":
         line = " in ".join(filter(None, (first.resolution_headline, names)))
     else:
@@ -65,26 +65,30 @@ def paragraph(group: Group, detail: Detail) -> str:
     if first.kind == "digest":
         return "\n".join((headline(group), *_digest_lines(group, detail)))
 
-    in_full = sorted(group, key=lambda notice: not notice.retry)[:QUEUES_SHOWN]
+    detailed_notices = sorted(group, key=lambda notice: not notice.retry)[:QUEUES_SHOWN]
     lines = [headline(group)]
-    for notice in in_full:
+    for notice in detailed_notices:
         facts = _facts(notice, detail)
-        place = short_place(notice.finding)
-        lines.append(f"{place}: {facts}" if facts and place and group[1:] else capitalized(facts))
-    if more := len(group) - len(in_full):
-        lines.append(f"See the dashboard or the --json output for {counted(more, 'more queue')}.")
+        location = short_place(notice.finding)
+        lines.append(
+            f"{location}: {facts}" if facts and location and group[1:] else capitalized(facts)
+        )
+    if omitted_count := len(group) - len(detailed_notices):
+        lines.append(
+            f"See the dashboard or the --json output for {counted(omitted_count, 'more queue')}."
+        )
     if first.kind != "resolved":
         lines.append(first.note)
         if detail >= Detail.CAUSES:
             lines.append(_shown(first.finding, detail).why)
     if detail >= Detail.FIRST_STEP:
-        lines += _advice(in_full, detail)
+        lines += _advice(detailed_notices, detail)
     lines.append(_status(group, detail))
     return "\n".join(filter(None, lines))
 
 
 def _shown(finding: Diagnosis, detail: Detail) -> Diagnosis:
-    return finding if detail is Detail.FULL else finding.in_brief()
+    return finding if detail is Detail.FULL else finding.summarize()
 
 
 def _facts(notice: Notice, detail: Detail) -> str:
@@ -129,13 +133,13 @@ def _digest_lines(entries: Group, detail: Detail) -> Iterator[str]:
     for notice in entries:
         by_id.setdefault(notice.finding.id, []).append(notice.finding)
     for name, findings in by_id.items():
-        in_full = findings if detail is Detail.FULL else findings[:QUEUES_SHOWN]
-        for finding in in_full:
+        detailed_findings = findings if detail is Detail.FULL else findings[:QUEUES_SHOWN]
+        for finding in detailed_findings:
             fact = finding.seen.removeprefix(f"{finding.place}: ")
             if detail < Detail.ALL_FACTS:
                 fact = _first_facts(fact)
             yield ": ".join(filter(None, (short_place(finding), finding.what, f"{fact} [{name}]")))
-        if others := [short_place(finding) for finding in findings[len(in_full) :]]:
+        if others := [short_place(finding) for finding in findings[len(detailed_findings) :]]:
             yield f"Also affected: {listed(others, QUEUES_SHOWN)}"
 
 
@@ -143,19 +147,19 @@ def _status(group: Group, detail: Detail) -> str:
     first = group[0]
     since, severity = first.finding.since or first.at, first.finding.severity.value
 
-    def when(seconds: float) -> str:
+    def format_time(seconds: float) -> str:
         if detail is Detail.FULL:
             return shown_time(seconds)
         time = datetime.fromtimestamp(seconds, UTC)
         return f"{time:%H:%M} UTC" if first.at - seconds < 12 * 3600 else f"{time:%b %d, %H:%M} UTC"
 
-    longest = lasting(max(notice.at - (notice.finding.since or notice.at) for notice in group))
-    began, ended = when(since), when(first.at)
-    period = f"at {ended}" if began == ended else f"between {began} and {ended}"
+    max_duration = lasting(max(notice.at - (notice.finding.since or notice.at) for notice in group))
+    start_time, end_time = format_time(since), format_time(first.at)
+    period = f"at {end_time}" if start_time == end_time else f"between {start_time} and {end_time}"
     status = {
         "event": f"{severity.capitalize()}, {period}",
-        "problem": f"{severity.capitalize()} since {when(since)}",
-        "reminder": f"Still {severity}, since {when(since)}",
-        "resolved": f"Lasted {'up to' if group[1:] else 'about'} {longest}, until {when(first.at)}",
+        "problem": f"{severity.capitalize()} since {format_time(since)}",
+        "reminder": f"Still {severity}, since {format_time(since)}",
+        "resolved": f"Lasted {'up to' if group[1:] else 'about'} {max_duration}, until {format_time(first.at)}",
     }.get(first.kind, severity.capitalize())
     return f"{status} [{first.finding.id}]"

@@ -50,8 +50,12 @@ def common_service(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
     try:
         for module, name in PLUGINS.items():
             plugin = getattr(import_module(f"apprise.plugins.{module}"), name)
-            is_own = scheme in plugin.schemas(plugin)
-            if fields := plugin.parse_url(url) if is_own else plugin.parse_native_url(url):
+            has_plugin_scheme = scheme in plugin.schemas(plugin)
+            if (
+                fields := plugin.parse_url(url)
+                if has_plugin_scheme
+                else plugin.parse_native_url(url)
+            ):
                 service: NotifyBase = plugin(**fields | {"asset": asset, "tag": set()})
                 return service if service.enabled else None
     except (AppriseException, AttributeError, ImportError, LookupError, TypeError, ValueError):

@@ -59,7 +59,7 @@ def catch_up(
     """
     notices = []
     is_new: dict[str, bool] = {}
-    ends: dict[str, Notice] = {}
+    resolutions: dict[str, Notice] = {}
     for notice in withheld:
         key = notice.key
         if notice.kind in ("event", "digest"):
@@ -67,11 +67,11 @@ def catch_up(
             continue
         is_new.setdefault(key, notice.kind in ("problem", "risk") and not notice.is_escalation)
         if notice.kind == "resolved" and (notice.needs_attention or not is_new[key]):
-            ends[key] = notice
+            resolutions[key] = notice
     for key, tracked in findings.items():
         if tracked.notified_urgency and (key in is_new or is_problem(tracked.finding)):
             kind: Kind = "problem" if key in is_new else "reminder"
             kind = kind if is_problem(tracked.finding) else "risk"
             notices.append(Notice(kind, at, tracked.finding, incident=key))
-            ends.pop(key, None)
-    return [*ends.values(), *notices]
+            resolutions.pop(key, None)
+    return [*resolutions.values(), *notices]

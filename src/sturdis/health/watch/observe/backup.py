@@ -71,14 +71,16 @@ def view(advice: Advice, key_files: Sequence[str], at: float) -> ArchiveView:
     try:
         backup = open_backup(advice.store, key_files)
         status, ranges = backup.status(advice=advice), backup.ranges()
-        accidents = {loss.point: _lost(loss) for loss in status.losses}
+        losses_by_position = {loss.point: _lost(loss) for loss in status.losses}
         archive = replace(archive, chains=ranges.chains, exports=ranges.exports, proof=status.proof)
-        archive = replace(archive, accidents=[*accidents.values()][::-1])
+        archive = replace(archive, accidents=[*losses_by_position.values()][::-1])
         deleted = backup.deletions(int(1000 * (at - ACCIDENTS_SECONDS)), SEARCH_SECONDS)
         for event in deleted.events:
-            do = f"restore the jobs, unless you already have:\n  {_undo(event, advice)}"
-            accidents.setdefault(event.position, Accident(event.time_ms / 1000, str(event), do))
-        newest_first = sorted(accidents.values(), key=lambda accident: -accident.at)
+            restore_advice = f"restore the jobs, unless you already have:\n  {_undo(event, advice)}"
+            losses_by_position.setdefault(
+                event.position, Accident(event.time_ms / 1000, str(event), restore_advice)
+            )
+        newest_first = sorted(losses_by_position.values(), key=lambda loss: -loss.at)
         return replace(archive, accidents=newest_first, is_searched=deleted.is_complete)
     except SturdisError as error:
         return replace(archive, error=f"{error.what}: {error.why}")
@@ -88,15 +90,17 @@ def _lost(loss: Loss) -> Accident:
     return Accident(loss.time_ms / 1000, loss.description, loss.advice, loss.is_certain)
 
 
-def _undo(accident: deletions.Event, advice: Advice) -> str:
-    queue = at_base(accident.base, any_bytes=True)
-    databases = () if accident.db is None else (accident.db,)
+def _undo(deletion: deletions.Event, advice: Advice) -> str:
+    queue = at_base(deletion.base, any_bytes=True)
+    databases = () if deletion.db is None else (deletion.db,)
     advice = replace(advice, target=address.covering(advice.target, databases))
-    return _restore(advice, [queue] if queue else [], accident.position, "--only")
+    return _restore(advice, [queue] if queue else [], deletion.position, "--only")
 
 
-def _restore(advice: Advice, queues: Sequence[Queue], *to: str) -> str:
-    return losses.restore_command(advice.store, queues, (advice.target, *advice.options), to)
+def _restore(advice: Advice, queues: Sequence[Queue], *point_args: str) -> str:
+    return losses.restore_command(
+        advice.store, queues, (advice.target, *advice.options), point_args
+    )
 
 
 def expected(advice: Advice, key_files: Sequence[str]) -> Expectations:
@@ -161,11 +165,11 @@ def _undo_lines(event: Event, deleted: Deletions, advice: Advice, since: float) 
         has_count = deletion.jobs and deletion.is_counted
         jobs = f" of {counted(deletion.jobs, 'job')}" if has_count else ""
         yield f"undo the {deletion.kind}{jobs}:\n  {_undo(deletion, advice)}"
-    if more := len(candidates[MAX_UNDO_COMMANDS:]):
+    if omitted_count := len(candidates[MAX_UNDO_COMMANDS:]):
         listing = PLAIN.sturdis("archive", "log", advice.store, "--accidents")
-        yield f"list {counted(more, 'more deletion')}:\n  {listing}"
+        yield f"list {counted(omitted_count, 'more deletion')}:\n  {listing}"
 
 
-def _may_hit(accident: deletions.Event, queues: Sequence[Queue]) -> bool:
-    in_db = (queue for queue in queues if accident.db is None or queue.db in (None, accident.db))
-    return any(accident.base in (b"", queue.base_bytes) for queue in in_db)
+def _may_hit(deletion: deletions.Event, queues: Sequence[Queue]) -> bool:
+    in_db = (queue for queue in queues if deletion.db is None or queue.db in (None, deletion.db))
+    return any(deletion.base in (b"", queue.base_bytes) for queue in in_db)

@@ -97,48 +97,54 @@ class Feed:
             self._streams.forget(queue)
             self._channels.forget(queue)
         self._limits = {snapshot.queue: snapshot.events_limit for snapshot in snapshots}
-        new = sum(not known(snapshot.queue) for snapshot in snapshots)
-        depth = min(PAST_EVENTS, max(MIN_PAST_EVENTS, ALL_PAST_EVENTS // max(1, new)))
+        new_queue_count = sum(not known(snapshot.queue) for snapshot in snapshots)
+        depth = min(PAST_EVENTS, max(MIN_PAST_EVENTS, ALL_PAST_EVENTS // max(1, new_queue_count)))
         for snapshot in snapshots:
-            queue, is_new, past = snapshot.queue, not known(snapshot.queue), []
+            queue, is_new, past_events = snapshot.queue, not known(snapshot.queue), []
             with keyspace.selected(link, queue.db):
                 if is_new and snapshot.events:
-                    past = (next(events.newest(link, [queue], depth)) or [])[::-1]
-                tally = tally_of(queue, past[0].time_ms / 1000 if past else None)
-                self.tallies[queue] = tally
+                    past_events = (next(events.newest(link, [queue], depth)) or [])[::-1]
+                counter = tally_of(queue, past_events[0].time_ms / 1000 if past_events else None)
+                self.tallies[queue] = counter
                 # A working scheduler always has a pending job, so an empty queue needs no read.
-                if is_new or tally.record.schedules or unfinished(snapshot.counts):
-                    self._read_schedulers(link, snapshot, tally)
-                tally.limited_seconds = _limited_seconds(link, snapshot)
-                if past:
-                    self._count(link, queue, past)
-                    tally.record.cursor = past[-1].id
-            if snapshot.is_of_bull:
+                if is_new or counter.record.schedules or unfinished(snapshot.counts):
+                    self._read_schedulers(link, snapshot, counter)
+                counter.limited_seconds = _limited_seconds(link, snapshot)
+                if past_events:
+                    self._count_events(link, queue, past_events)
+                    counter.record.cursor = past_events[-1].id
+            if snapshot.is_bull:
                 self._streams.forget(queue)
                 if queue not in self._channels.queues:
                     self._channels.subscribe(queue)
-                    tally.miss_events(self.now)
+                    counter.mark_events_missed(self.now)
             elif queue not in self._streams.cursors:
                 self._channels.forget(queue)
-                self._streams.follow(queue, tally.record.cursor)
+                self._streams.follow(queue, counter.record.cursor)
 
-    def _read_schedulers(self, link: Link, snapshot: QueueSnapshot, tally: Tally) -> None:
+    def _read_schedulers(self, link: Link, snapshot: QueueSnapshot, counter: Tally) -> None:
         queue = snapshot.queue
         (reply,) = ask(link, [("ZRANGE", queue.key("repeat"), 0, MAX_SCHEDULERS - 1, "WITHSCORES")])
-        words = strings(reply)
-        scores = zip(words[::2], words[1::2], strict=True)
+        items = strings(reply)
+        scores = zip(items[::2], items[1::2], strict=True)
         due_ms = {
             member: int(float(score)) for member, score in scores if not score.endswith(b"inf")
         }
-        new = [member for member in due_ms if to_text(member) not in tally.record.schedules]
-        keys = (queue.key(layout.SCHEDULED + member) for member in new)
+        new_members = [
+            member for member in due_ms if to_text(member) not in counter.record.schedules
+        ]
+        keys = (queue.key(layout.SCHEDULED + member) for member in new_members)
         hashes = ask(link, [("HMGET", key, *_SCHEDULER_FIELDS) for key in keys])
         schedulers = []
-        for member, values in zip(new, hashes, strict=True):
+        for member, values in zip(new_members, hashes, strict=True):
             pairs = zip(_SCHEDULER_FIELDS, array(values), strict=False)
-            stored = {name: value for name, value in pairs if isinstance(value, bytes)}
-            schedulers.append(Scheduler.of(member, due_ms[member], stored, snapshot.release))
-        tally.see_schedulers(self.now, due_ms, schedulers, is_all=len(words) < 2 * MAX_SCHEDULERS)
+            stored_fields = {name: value for name, value in pairs if isinstance(value, bytes)}
+            schedulers.append(
+                Scheduler.from_hash(member, due_ms[member], stored_fields, snapshot.release)
+            )
+        counter.update_schedulers(
+            self.now, due_ms, schedulers, is_all=len(items) < 2 * MAX_SCHEDULERS
+        )
 
     def read(self, link: Link) -> None:
         """Count all new events. If the server rejects the read, store the error in `refusal`.
@@ -153,7 +159,7 @@ class Feed:
         times = (seconds * self._limits[queue] / count for queue, count in counts.items() if count)
         self.seconds_to_overflow = min(times, default=float("inf"))
 
-    def read_between_rounds(self, *, only_channels: bool) -> None:
+    def poll_between_checks(self, *, only_channels: bool) -> None:
         """Poll on a separate connection. After a failure, polling stops until the next round."""
         if self.address is None:
             return
@@ -179,40 +185,42 @@ class Feed:
     def _drain(self, link: Link, follower: Follower) -> Mapping[Queue, int]:
         """Count the new events of a follower, and return how many each queue had."""
         counts = dict.fromkeys(follower.queues, 0)
-        masters, behind = Masters(link, one_node=True), set(counts)
+        masters, lagging_queues = Masters(link, one_node=True), set(counts)
         try:
             for _read in range(MAX_READS):
-                if not behind:
+                if not lagging_queues:
                     break
                 batches = follower.read(masters)
                 for batch in batches:
-                    tally = self.tallies[batch.queue]
+                    counter = self.tallies[batch.queue]
                     if batch.gap:
-                        tally.miss_events(self.now)
-                    tally.record.cursor = batch.cursor
+                        counter.mark_events_missed(self.now)
+                    counter.record.cursor = batch.cursor
                     counts[batch.queue] += len(batch.events)
                 for batch in batches:
                     offset = self.clock_offset if follower is self._channels else 0.0
-                    self._count(link, batch.queue, batch.events, offset)
-                behind = {batch.queue for batch in batches if batch.has_more}
+                    self._count_events(link, batch.queue, batch.events, offset)
+                lagging_queues = {batch.queue for batch in batches if batch.has_more}
         except RefusedError as error:
-            self.refusal, behind = str(error), set(counts)
+            self.refusal, lagging_queues = str(error), set(counts)
         self.refusal = self.refusal or next(iter(follower.unread.values()), "")
-        for queue in behind | follower.unread.keys():
-            self.tallies[queue].miss_events(self.now)
+        for queue in lagging_queues | follower.unread.keys():
+            self.tallies[queue].mark_events_missed(self.now)
         return counts
 
-    def _count(
+    def _count_events(
         self, link: Link, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
     ) -> None:
-        tally, names = self.tallies[queue], {}
-        if jobs := tally.nameless(batch)[:MAX_NAMES_READ]:
+        counter, names = self.tallies[queue], {}
+        if jobs := counter.find_unnamed_jobs(batch)[:MAX_NAMES_READ]:
             names = _read_field(link, queue, jobs, "name")
-        room = MAX_JOBS - sum(other.remembered for other in self.tallies.values())
-        tally.count(batch, names, room=room, clock_offset=clock_offset)
-        if in_backoff := tally.unexplained_retries():
+        capacity = MAX_JOBS - sum(other.tracked_job_count for other in self.tallies.values())
+        counter.count(batch, names, room=capacity, clock_offset=clock_offset)
+        if in_backoff := counter.find_jobs_with_unread_errors():
             errors = _read_field(link, queue, [*map(to_bytes, in_backoff)], "failedReason")
-            tally.see_errors({job: to_text(errors.get(to_bytes(job), b"")) for job in in_backoff})
+            counter.record_errors(
+                {job: to_text(errors.get(to_bytes(job), b"")) for job in in_backoff}
+            )
 
 
 def _read_field(link: Link, queue: Queue, jobs: Sequence[bytes], field: str) -> dict[bytes, bytes]:

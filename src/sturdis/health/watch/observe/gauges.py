@@ -42,14 +42,20 @@ def gauges_of(round_: Round) -> Gauges:
         if isinstance(check := master.check, KeyCheck):
             parents |= _cases(check, "flows.stuck")
             schedulers |= _cases(check, "schedulers.dead")
-    unseen = {name for fact in (*diagnoses.unseen, *diagnoses.accepted_unseen) for name in fact.ids}
+    unavailable_ids = {
+        name for fact in (*diagnoses.unseen, *diagnoses.accepted_unseen) for name in fact.ids
+    }
     info = round_.masters[0].after
     return Gauges(
         is_up=True,
         info=None if round_.masters[1:] or info.get("cluster_enabled") == "1" else info,
         stuck_parents=parents,
         dead_schedulers=schedulers,
-        has_archive_problem=True if "archive" in ids else None if "archive" in unseen else False,
+        has_archive_problem=True
+        if "archive" in ids
+        else None
+        if "archive" in unavailable_ids
+        else False,
     )
 
 
@@ -61,16 +67,16 @@ def _is_on_time(round_: Round, queue: QueueSamples) -> bool:
     )
 
 
-def _cases(check: KeyCheck, finding: str) -> dict[Queue, int]:
+def _cases(check: KeyCheck, finding_id: str) -> dict[Queue, int]:
     """Count a finding's occurrences per queue, with 0 for queues that passed the check."""
     problems: dict[Queue, list[Problem]] = {queue: [] for queue in check.examined}
     for problem in check.problems:
-        if FINDING_IDS.get(problem.kind) == finding:
+        if FINDING_IDS.get(problem.kind) == finding_id:
             problems.setdefault(problem.queue, []).append(problem)
-    return {queue: _distinct_count(of_queue) for queue, of_queue in problems.items()}
+    return {queue: _distinct_count(queue_problems) for queue, queue_problems in problems.items()}
 
 
 def _distinct_count(problems: Sequence[Problem]) -> int:
     """Return a lower bound on the distinct cases: one parent may be stuck in several ways."""
-    named = {name for problem in problems for name in problem.examples}
-    return max((len(named), *(problem.count for problem in problems)))
+    example_names = {name for problem in problems for name in problem.examples}
+    return max((len(example_names), *(problem.count for problem in problems)))

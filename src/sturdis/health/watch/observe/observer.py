@@ -75,37 +75,37 @@ class Observer(AbstractContextManager["Observer"]):
         *,
         stays_connected: bool,
     ) -> None:
-        self._every, self._expectations, self._warn = every, expectations, warn
+        self._interval, self._expectations, self._warn = every, expectations, warn
         self._path, self._stays_connected = folder / "activity.json", stays_connected
-        self._tallies = {name: Tally(record, every) for name, record in _load(self._path).items()}
+        self._counters = {name: Tally(record, every) for name, record in _load(self._path).items()}
         self._feeds: dict[str, Feed] = {}
-        self._feeds_of_round: dict[str, Feed] = {}
+        self._active_feeds: dict[str, Feed] = {}
         self._infos: dict[str, tuple[float, Mapping[str, str]]] = {}
         self._snapshots: Mapping[Queue, QueueSnapshot] = {}
         self._backoff: dict[Queue, sampling.SamplingBackoff] = defaultdict(sampling.SamplingBackoff)
-        self._open: list[Tracked] = []
-        self._round, self._last_survey, self._began = 0, -sampling.TURN_ROUNDS, 0.0
+        self._open_findings: list[Tracked] = []
+        self._round, self._last_full_scan, self._started_at = 0, -sampling.TURN_ROUNDS, 0.0
         self._has_checked_names = False
         self._lock = threading.Lock()  # Redis Cluster masters are sampled concurrently
-        for warning in expectations.unknown_keys():
+        for warning in expectations.check_unknown_keys():
             warn(warning)
 
     def __exit__(self, *_error: object) -> None:
         for feed in self._feeds.values():
             feed.close()
 
-    def begin_round(self, findings: Iterable[Tracked]) -> bool:
+    def start_round(self, findings: Iterable[Tracked]) -> bool:
         """Start a round, and return whether it must sample every queue."""
-        self._open = [entry for entry in findings if entry.is_open]
-        self._feeds_of_round, self._began = {}, time.time()
+        self._open_findings = [entry for entry in findings if entry.is_open]
+        self._active_feeds, self._started_at = {}, time.time()
         self._round += 1
         lacks_evidence = any(
-            entry.finding.is_wrong_now or not entry.notified_urgency
-            for entry in self._open
+            entry.finding.is_active_problem or not entry.notified_urgency
+            for entry in self._open_findings
             if entry.finding.id in NEED_A_SURVEY and not entry.finding.queue
         )
-        if lacks_evidence or self._round - self._last_survey >= sampling.TURN_ROUNDS:
-            self._last_survey = self._round
+        if lacks_evidence or self._round - self._last_full_scan >= sampling.TURN_ROUNDS:
+            self._last_full_scan = self._round
             return True
         return False
 
@@ -115,61 +115,64 @@ class Observer(AbstractContextManager["Observer"]):
         node = str(link.address) if is_node else ""
         with self._lock:
             feed = self._feeds.get(node) or self._feeds.setdefault(node, Feed(is_node=is_node))
-            self._feeds_of_round[str(link.address)] = feed
+            self._active_feeds[str(link.address)] = feed
         if server_time := replies.number(glance.info, "server_time_usec"):
             feed.clock_offset = server_time / 1e6 - glance.at
         feed.address = link.address if self._stays_connected else None
         try:
-            self._read(link, feed, glance)
+            self._read_events(link, feed, glance)
         except RefusedError as error:
             feed.refusal = str(error)
         if feed.refusal:
             return Focus({snapshot.queue for snapshot in glance.queues})
         previous_at, previous_info = self._infos.get(node, (glance.at, glance.info))
         self._infos[node] = glance.at, glance.info
-        findings = (entry.finding for entry in self._open)
-        with_findings = {finding.place for finding in findings if finding.id not in NEED_NO_SAMPLES}
+        findings = (entry.finding for entry in self._open_findings)
+        affected_queues = {
+            finding.place for finding in findings if finding.id not in NEED_NO_SAMPLES
+        }
         clients = ServerActivity(0, glance.info, glance.info, clients=glance.clients)
-        chosen = {
+        selected_queues = {
             snapshot.queue
             for snapshot in glance.queues
-            if self._needs_sampling(snapshot, feed, clients) or str(snapshot.queue) in with_findings
+            if self._needs_sampling(snapshot, feed, clients)
+            or str(snapshot.queue) in affected_queues
         }
         is_strained = sampling.is_strained(previous_info, glance.info, glance.at - previous_at)
-        return Focus(chosen, "" in with_findings or is_strained)
+        return Focus(selected_queues, "" in affected_queues or is_strained)
 
-    def _read(self, link: Link, feed: Feed, glance: Glance) -> None:
-        def tally_of(queue: Queue, first_event: float | None) -> Tally:
-            if str(queue) not in self._tallies:
-                record = Record.begin(first_event or feed.now, feed.now)
-                self._tallies[str(queue)] = Tally(record, self._every)
-            tally = self._tallies[str(queue)]
-            tally.begin_round(self._began + feed.clock_offset)
-            for name in self._expectations.of(queue).runs_every.keys() - {ANY_NAME}:
-                runs = tally.record.names.get(without_ids(name))
+    def _read_events(self, link: Link, feed: Feed, glance: Glance) -> None:
+        def get_counter(queue: Queue, first_event: float | None) -> Tally:
+            if str(queue) not in self._counters:
+                record = Record.create(first_event or feed.now, feed.now)
+                self._counters[str(queue)] = Tally(record, self._interval)
+            counter = self._counters[str(queue)]
+            counter.start_round(self._started_at + feed.clock_offset)
+            for name in self._expectations.for_queue(queue).runs_every.keys() - {ANY_NAME}:
+                runs = counter.record.names.get(without_ids(name))
                 last = runs.last_completed if runs else None
-                tally.record.last_completed.setdefault(without_ids(name), last or 0)
-            return tally
+                counter.record.last_completed.setdefault(without_ids(name), last or 0)
+            return counter
 
-        feed.follow(link, glance.queues, tally_of, lambda queue: str(queue) in self._tallies)
+        feed.follow(link, glance.queues, get_counter, lambda queue: str(queue) in self._counters)
         feed.read(link)
 
     def _needs_sampling(self, snapshot: QueueSnapshot, feed: Feed, clients: ServerActivity) -> bool:
         queue, now = snapshot.queue, feed.now
-        tally, expected = feed.tallies[queue], self._expectations.of(queue)
-        hints = [*sampling.hints(snapshot, self._snapshots.get(queue), tally, now)]
+        counter, expected = feed.tallies[queue], self._expectations.for_queue(queue)
+        hints = [*sampling.hints(snapshot, self._snapshots.get(queue), counter, now)]
         is_due = self._backoff[queue].is_due(hints, self._round)
         # If CLIENT LIST is refused, assume workers, or the queue would be sampled in every round.
         has_workers = isinstance(clients.clients, Unseen) or any(
-            map(waiting.has_started_up, clients.named_for(queue))
+            map(waiting.has_started_up, clients.get_named_clients(queue))
         )
         return is_due or sampling.is_troubled(
-            snapshot, tally, expected, now, has_workers=has_workers
+            snapshot, counter, expected, now, has_workers=has_workers
         )
 
     def catch_up(self, link: Link) -> None:
         """Read the events that a master has written while it was sampled."""
-        feed = self._feeds_of_round.get(str(link.address))
+        feed = self._active_feeds.get(str(link.address))
         if feed and not feed.refusal:
             feed.read(link)
 
@@ -179,26 +182,30 @@ class Observer(AbstractContextManager["Observer"]):
         while not stop.is_set() and (remaining := until - time.monotonic()) > 0:
             feeds = [feed for feed in self._feeds.values() if feed.address]
             pauses = (feed.seconds_to_overflow / POLLS_PER_ROUND for feed in feeds)
-            pause = max(MIN_POLL_SECONDS, min([max(2.0, self._every / POLLS_PER_ROUND), *pauses]))
+            pause = max(
+                MIN_POLL_SECONDS, min([max(2.0, self._interval / POLLS_PER_ROUND), *pauses])
+            )
             step = MIN_POLL_SECONDS / 2 if any(feed.has_channels for feed in feeds) else pause
             system.wait(stop, min(remaining, step))
             now = time.monotonic()
             is_due = now - last_read >= pause and until - now > pause / 2
             for feed in feeds:
-                feed.read_between_rounds(only_channels=not is_due)
+                feed.poll_between_checks(only_channels=not is_due)
             last_read = now if is_due else last_read
 
-    def judge(self, round_: Round, commands: Commands) -> Round:
+    def evaluate(self, round_: Round, commands: Commands) -> Round:
         """Return the round with each queue's job statistics and history-based findings added."""
-        tallies: dict[str, tuple[Tally, float]] = {}
-        unseen = [*round_.diagnoses.unseen]
-        for feed in self._feeds_of_round.values():
+        counters: dict[str, tuple[Tally, float]] = {}
+        unavailable = [*round_.diagnoses.unseen]
+        for feed in self._active_feeds.values():
             if feed.refusal:
-                unseen.append(Unseen(f"the events of jobs: {feed.refusal}", ("queues.events",)))
-            tallies |= {str(queue): (tally, feed.now) for queue, tally in feed.tallies.items()}
-        notified = (entry.finding for entry in self._open if entry.notified_urgency)
-        round_ = replace(round_, diagnoses=replace(round_.diagnoses, unseen=tuple(unseen)))
-        round_ = rules.judge_round(round_, tallies, notified, self._expectations, commands)
+                unavailable.append(
+                    Unseen(f"the events of jobs: {feed.refusal}", ("queues.events",))
+                )
+            counters |= {str(queue): (counter, feed.now) for queue, counter in feed.tallies.items()}
+        notified = (entry.finding for entry in self._open_findings if entry.notified_urgency)
+        round_ = replace(round_, diagnoses=replace(round_.diagnoses, unseen=tuple(unavailable)))
+        round_ = rules.judge_round(round_, counters, notified, self._expectations, commands)
         self._end_round(round_)
         return round_
 
@@ -208,27 +215,27 @@ class Observer(AbstractContextManager["Observer"]):
             return self._save() if round_.masters else None
         if not self._has_checked_names:
             self._has_checked_names = True
-            for warning in self._expectations.unknown_queues(self._snapshots):
+            for warning in self._expectations.check_unknown_queues(self._snapshots):
                 self._warn(warning)
         for node, feed in [*self._feeds.items()]:
-            if feed not in self._feeds_of_round.values():
+            if feed not in self._active_feeds.values():
                 self._feeds.pop(node).close()
         for queue in self._backoff.keys() - self._snapshots.keys():
             del self._backoff[queue]
-        absent = [name for name in self._tallies if name not in round_.queues]
-        absent.sort(key=lambda name: -self._tallies[name].record.last_round)
+        absent = [name for name in self._counters if name not in round_.queues]
+        absent.sort(key=lambda name: -self._counters[name].record.last_round)
         for rank, name in enumerate(absent):
-            age = round_.at - self._tallies[name].record.last_round
+            age = round_.at - self._counters[name].record.last_round
             if rank >= MAX_ABSENT_QUEUES or age > FORGOTTEN_SECONDS:
-                del self._tallies[name]
+                del self._counters[name]
         return self._save()
 
     def _save(self) -> None:
-        stored = Stored(queues={name: tally.record for name, tally in self._tallies.items()})
-        temporary = self._path.with_suffix(".new")
+        stored = Stored(queues={name: counter.record for name, counter in self._counters.items()})
+        temp_path = self._path.with_suffix(".new")
         try:
-            temporary.write_bytes(formats.encode(stored))
-            temporary.replace(self._path)
+            temp_path.write_bytes(formats.encode(stored))
+            temp_path.replace(self._path)
         except OSError as error:
             self._warn(f"{self._path} could not be written: {error.strerror or error}")
 

@@ -41,7 +41,7 @@ class Axis(NamedTuple):
     every: float
     """Seconds between checks."""
 
-    def x(self, at: float) -> float:
+    def to_x(self, at: float) -> float:
         """Return the coordinate of a time."""
         return min(max(round(WIDTH - WIDTH * (self.now - at) / self.span), 0), WIDTH)
 
@@ -68,7 +68,7 @@ def chart(
     scale: Scale = COUNT,
 ) -> str:
     """Return a chart with labeled axes, and with its gaps and marks shaded."""
-    ticks = scale.ticks(max((value or 0 for _at, value in (*points, *limit)), default=0))
+    ticks = scale.compute_ticks(max((value or 0 for _at, value in (*points, *limit)), default=0))
     top = max(ticks)
 
     def y(value: float) -> float:
@@ -101,7 +101,7 @@ def _steps(axis: Axis, points: Points, y: Callable[[float], float]) -> list[page
         points = [(axis.now - axis.span, None), *points]  # a blank would be read as zero
     steps: list[pages.Step] = []
     # The newest point gets a minimum width, so that it stays visible.
-    edges = [*(min(axis.x(at), WIDTH - 2) for at, _value in points), WIDTH]
+    edges = [*(min(axis.to_x(timestamp), WIDTH - 2) for timestamp, _value in points), WIDTH]
     for (_at, value), (left, right) in zip(points, pairwise(edges), strict=True):
         height = None if value is None else y(value)
         is_joined = steps and steps[-1][2] == height
@@ -123,12 +123,12 @@ def timeline(axis: Axis, lanes: Mapping[str, Sequence[Mark]]) -> str:
 
 def labels(axis: Axis) -> str:
     """Return the labels of the time axis."""
-    form = "%a" if axis.span == WEEK else "%H:%M"
+    time_format = "%a" if axis.span == WEEK else "%H:%M"
     texts = (
-        f'<text x="{100 * axis.x(at) / WIDTH:g}%" y="13" '
-        f'text-anchor="middle">{datetime.fromtimestamp(at, UTC):{form}}</text>'
-        for at in axis.ticks
-        if 0.05 * WIDTH < axis.x(at) < 0.95 * WIDTH  # the others would be cut off
+        f'<text x="{100 * axis.to_x(timestamp) / WIDTH:g}%" y="13" '
+        f'text-anchor="middle">{datetime.fromtimestamp(timestamp, UTC):{time_format}}</text>'
+        for timestamp in axis.ticks
+        if 0.05 * WIDTH < axis.to_x(timestamp) < 0.95 * WIDTH  # the others would be cut off
     )
     return _svg("Time in UTC", 18, "".join(texts))
 
@@ -136,7 +136,8 @@ def labels(axis: Axis) -> str:
 def _bands(axis: Axis, marks: Sequence[Mark], kind: str, top: int, height: int) -> Iterable[str]:
     """Yield an SVG rectangle for each mark, but only one for marks that coincide."""
     by_position = {
-        (min(axis.x(mark.begin), WIDTH - 2), axis.x(mark.end), mark.kind): mark for mark in marks
+        (min(axis.to_x(mark.begin), WIDTH - 2), axis.to_x(mark.end), mark.kind): mark
+        for mark in marks
     }
     for (left, right, _kind), mark in by_position.items():
         times = " to ".join(dict.fromkeys((when(mark.begin), when(mark.end))))
@@ -146,7 +147,7 @@ def _bands(axis: Axis, marks: Sequence[Mark], kind: str, top: int, height: int) 
 
 def _stretched(axis: Axis, height: int, shapes: Iterable[str]) -> str:
     box = f'viewBox="0 0 {WIDTH} {height}" preserveAspectRatio="none"'
-    ticks = map(axis.x, axis.ticks)
+    ticks = map(axis.to_x, axis.ticks)
     grid = (f'<line class="grid" x1="{x}" x2="{x}" y2="{height}"/>' for x in ticks)
     base = f'<line class="axis" x2="{WIDTH}" y1="{height - 0.5}" y2="{height - 0.5}"/>'
     return "".join((f"<svg {box}>", *grid, base, *shapes, "</svg>"))

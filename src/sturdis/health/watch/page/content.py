@@ -75,9 +75,9 @@ def page(
     """
     health = status.Assessment(view, now, concerns or {})
     try:
-        return _Page(view, health, history, now, choice).html()
+        return _Page(view, health, history, now, choice).render()
     except OutputError as error:  # the findings matter most when the disk is full
-        return _Page(view, health, None, now, choice).html(f"{error.what}: {error.why}")
+        return _Page(view, health, None, now, choice).render(f"{error.what}: {error.why}")
 
 
 class _Page:
@@ -92,19 +92,19 @@ class _Page:
         self._view = view
         self._health = health
         self._history = history
-        self._choice = choice
+        self._params = choice
         self._queue = choice.queue if choice else ""
         self._max_items = CHARTED if choice else None
         span = SPANS.get(choice.span) if choice else None
         if span is None:
-            memory_samples = history.memory(WEEK, now) if history else []
+            memory_samples = history.get_memory_series(WEEK, now) if history else []
             span = DAY if memory_samples and memory_samples[0][0] < now - 2 * HOUR else HOUR
         self._axis = Axis(now, span, view.every or EVERY)
         self._events: list[Notice] = []
         self._resolutions: deque[Notice] = deque(maxlen=CHARTED)
-        marks = [mark_of(finding, now) for finding in health.problems if self._shows(finding)]
-        for notice in history.each_notice(now - WEEK) if history else ():
-            if notice.kind not in ("event", "resolved") or not self._shows(notice.finding):
+        marks = [mark_of(finding, now) for finding in health.problems if self._should_show(finding)]
+        for notice in history.iter_notices(now - WEEK) if history else ():
+            if notice.kind not in ("event", "resolved") or not self._should_show(notice.finding):
                 continue
             if notice.kind == "event":
                 self._events.append(notice)
@@ -114,15 +114,17 @@ class _Page:
                 marks.append(mark_of(notice.finding, notice.at, is_event=notice.kind == "event"))
         self._trends = Trends(view, self._axis, [mark for mark in marks if mark])
 
-    def _shows(self, finding: Diagnosis) -> bool:
+    def _should_show(self, finding: Diagnosis) -> bool:
         return not self._queue or finding.place in ("", self._queue)
 
-    def html(self, *warnings: str) -> str:
+    def render(self, *warnings: str) -> str:
         view = self._view
-        overall = self._health.overall()
+        overall = self._health.get_overall_status()
         title = f"{overall.label} · {view.deployment.name or 'Sturdis'}"
-        content = "".join((*self._header(overall, warnings), *self._sections(), _FOOTER))
-        if not self._choice:
+        content = "".join(
+            (*self._render_header(overall, warnings), *self._render_sections(), _FOOTER)
+        )
+        if not self._params:
             head = f'<meta http-equiv="Content-Security-Policy" content="{POLICY}"/>'
             return pages.document(title, STYLE, ["<main>", content, "</main>"], head)
         refresh = reload = MIN_REFRESH_SECONDS
@@ -133,7 +135,7 @@ class _Page:
         main = f'<main data-refresh="{refresh}" data-version="{__version__}">{content}</main>'
         return pages.document(title, STYLE, [main, f"<script>{SCRIPT}</script>"], head)
 
-    def _header(self, overall: status.Status, warnings: Sequence[str]) -> Iterator[str]:
+    def _render_header(self, overall: status.Status, warnings: Sequence[str]) -> Iterator[str]:
         view = self._view
         yield f'<header class="{overall.rank}"><div class="bar">'
         yield f'<h1 aria-live="polite">{overall.label}</h1>'
@@ -142,82 +144,87 @@ class _Page:
         subject = " · ".join(filter(None, (view.deployment.name, view.target)))
         yield f'</div><p class="dim"><span>{text(subject)}</span> '
         if view.at:
-            every = f", every {lasting(view.every)}" if self._choice else ""
-            yield f"<span>Checked {when(view.at)} UTC{every}</span>"
+            interval_text = f", every {lasting(view.every)}" if self._params else ""
+            yield f"<span>Checked {when(view.at)} UTC{interval_text}</span>"
         yield "</p>"
-        for warning in (*warnings, *status.delivery_warnings(view), *self._recent_event()):
+        for warning in (*warnings, *status.delivery_warnings(view), *self._describe_recent_event()):
             yield f'<p class="unknown">{text(warning)}</p>'
         yield "</header>"
 
-    def _recent_event(self) -> Iterator[str]:
+    def _describe_recent_event(self) -> Iterator[str]:
         """Yield the last day's worst event, since a long queue table could hide a data loss."""
         now = self._axis.now
         if recent := [event for event in self._events if event.at > now - DAY]:
             worst = max(recent, key=lambda event: (urgency(event.finding), event.at))
             yield f"{lasting(now - worst.at)} ago: {worst.finding.what}. See the events below."
 
-    def _sections(self) -> Iterator[str]:
+    def _render_sections(self) -> Iterator[str]:
         view = self._view
         if self._queue:
             names = [self._queue]
-            yield self._queue_summary()
-            yield section("problems", "", self._problems())
+            yield self._render_queue_summary()
+            yield section("problems", "", self._render_problems())
         else:
-            matching = self._matching_queues()
-            skip = self._choice.skip if self._choice and self._choice.skip < len(matching) else 0
+            matching = self._find_matching_queues()
+            skip = self._params.skip if self._params and self._params.skip < len(matching) else 0
             names = matching[skip:][: self._max_items]
             yield section("totals", "", queues.totals(view))
-            yield section("problems", "", self._problems())
+            yield section("problems", "", self._render_problems())
             title = f"Queues ({len(view.queues):,})" if view.queues else "Queues"
-            table = (*self._table(names), *self._pagination(skip, len(matching)))
-            yield section("queues", title, table, self._search())
+            table = (
+                *self._render_queue_table(names),
+                *self._render_pagination(skip, len(matching)),
+            )
+            yield section("queues", title, table, self._render_search_form())
         events = findings.events(self._events, self._max_items)
         yield section("events", "Events in the last week", events)
-        yield from self._minor_findings()
-        yield section("history", "History", self._charts(names[:CHARTED]), self._spans())
+        yield from self._render_minor_findings()
+        yield section(
+            "history", "History", self._render_charts(names[:CHARTED]), self._render_span_selector()
+        )
         yield section("ended", "Recently ended", findings.resolutions(self._resolutions))
-        yield from self._jobs()
+        yield from self._render_job_tables()
         if view.archive:
             yield section("backup", "Backup", findings.archive(view.archive, self._axis.now))
 
-    def _problems(self) -> Iterator[str]:
-        visible = [problem for problem in self._health.problems if self._shows(problem)]
+    def _render_problems(self) -> Iterator[str]:
+        visible = [problem for problem in self._health.problems if self._should_show(problem)]
         if self._queue:
             return findings.cards(visible, self._health.note, self._max_items, is_open=True)
         return findings.problems(visible, self._health.note, self._max_items)
 
-    def _minor_findings(self) -> Iterator[str]:
+    def _render_minor_findings(self) -> Iterator[str]:
         for name, title, group in (
             ("warnings", "Configuration warnings", self._health.warnings),
             ("unusual", "Unusual since the last digest", self._view.unusual),
         ):
-            visible = filter(self._shows, group)
+            visible = filter(self._should_show, group)
             rows = findings.cards(visible, self._health.note, self._max_items, scope=name)
             yield section(name, title, findings.folded(name, list(rows)))
         reasons = (f'<p class="dim">{text(reason)}</p>' for reason in self._view.unseen)
         yield section("unchecked", "Could not be checked", reasons)
 
-    def _queue_summary(self) -> str:
-        body = [*self._table([self._queue])]
+    def _render_queue_summary(self) -> str:
+        body = [*self._render_queue_table([self._queue])]
         if counts := self._view.counts.get(self._queue):
             states = " · ".join(f"{count:,}\xa0{state}" for state, count in counts.items())
             body.append(f"<p><small>Jobs by BullMQ state: {states}</small></p>")
-        back = (self._choice or Choice())._replace(queue="").link("All queues")
-        return section("queues", shortened(self._queue), body, back)
+        back_link = (self._params or Choice())._replace(queue="").link("All queues")
+        return section("queues", shortened(self._queue), body, back_link)
 
-    def _table(self, names: Sequence[str]) -> Iterator[str]:
+    def _render_queue_table(self, names: Sequence[str]) -> Iterator[str]:
         if names:
-            yield from queues.table(self._view, names, self._health, self._link)
-        elif self._choice and self._choice.find:
+            yield from queues.table(self._view, names, self._health, self._render_queue_link)
+        elif self._params and self._params.find:
             yield '<p class="dim">No queue matches your search.</p>'
         else:
             yield '<p class="dim">No queues found so far.</p>'
 
-    def _matching_queues(self) -> list[str]:
+    def _find_matching_queues(self) -> list[str]:
         names = {*self._view.queues, *self._health.by_queue}
         if not self._view.queues and self._history:  # Redis is unreachable: show what led to it
-            names |= self._history.last_queues()
-        search_text = self._choice.find.casefold() if self._choice else ""
+            names |= self._history.get_recent_queue_names()
+        search_text = self._params.find.casefold() if self._params else ""
         return sorted(
             (name for name in names if search_text in name.casefold()), key=self._sort_key
         )
@@ -225,28 +232,28 @@ class _Page:
     def _sort_key(self, name: str) -> tuple[int, int, float, str]:
         """Sort queues by their worst finding, then the busiest first."""
         worst = max(map(urgency, self._health.by_queue.get(name, ())), default=0)
-        figures = self._view.queues.get(name)
+        stats = self._view.queues.get(name)
         return (
             -worst,
-            -figures.waiting if figures else 0,
-            -(figures.throughput or 0) if figures else 0,
+            -stats.waiting if stats else 0,
+            -(stats.throughput or 0) if stats else 0,
             name,
         )
 
-    def _pagination(self, skip: int, total: int) -> Iterator[str]:
-        if not self._choice or total <= CHARTED:
+    def _render_pagination(self, skip: int, total: int) -> Iterator[str]:
+        if not self._params or total <= CHARTED:
             return
         end = min(skip + CHARTED, total)
         yield f'<div class="bar"><span class="dim">{skip + 1:,} to {end:,} of {total:,}</span><nav>'
         if skip:
-            yield self._choice._replace(skip=max(0, skip - CHARTED)).link("Previous")
+            yield self._params._replace(skip=max(0, skip - CHARTED)).link("Previous")
         if end < total:
-            yield self._choice._replace(skip=end).link("Next")
+            yield self._params._replace(skip=end).link("Next")
         yield "</nav></div>"
 
-    def _charts(self, names: Sequence[str]) -> Iterator[str]:
-        memory = self._trends.memory(self._history) if self._history else ""
-        if server := self._trends.timeline() + memory:
+    def _render_charts(self, names: Sequence[str]) -> Iterator[str]:
+        memory = self._trends.render_memory(self._history) if self._history else ""
+        if server := self._trends.render_timeline() + memory:
             yield f'<div class="charts">{server}</div>'
         if not self._history:
             return
@@ -257,7 +264,7 @@ class _Page:
                 f"charts {name}", "queue", summary, charts, is_open=name == names[0]
             )
 
-    def _jobs(self) -> Iterator[str]:
+    def _render_job_tables(self) -> Iterator[str]:
         activity = self._view.activity
         max_rows = self._max_items
         if self._queue:
@@ -265,20 +272,20 @@ class _Page:
             max_rows = None
         since = min((counts.since for counts in activity.values()), default=0)
         period = f"<small>counted since {when(since)}</small>" if since else ""
-        if table := jobs.names(activity, self._link, max_rows):
+        if table := jobs.names(activity, self._render_queue_link, max_rows):
             yield section("jobs", "Jobs by name", table, period)
         # Measure lateness at the time of the last check, since there is no newer data.
         if table := jobs.schedulers(
-            activity, self._link, max_rows, self._view.at or self._axis.now
+            activity, self._render_queue_link, max_rows, self._view.at or self._axis.now
         ):
             yield section("schedulers", "Schedulers", table)
 
-    def _link(self, queue: str) -> str:
-        choice = self._choice
+    def _render_queue_link(self, queue: str) -> str:
+        choice = self._params
         return Choice(choice.span, queue).link(shortened(queue)) if choice else text(queue)
 
-    def _spans(self) -> str:
-        if not (choice := self._choice):
+    def _render_span_selector(self) -> str:
+        if not (choice := self._params):
             (name,) = (name for name, span in SPANS.items() if span == self._axis.span)
             return f"<small>the last {name}</small>" if self._history else ""
         links = []
@@ -291,8 +298,8 @@ class _Page:
             )
         return f"<nav>{''.join(links)}</nav>"
 
-    def _search(self) -> str:
-        if not (choice := self._choice) or not (len(self._view.queues) > CHARTED or choice.find):
+    def _render_search_form(self) -> str:
+        if not (choice := self._params) or not (len(self._view.queues) > CHARTED or choice.find):
             return ""
         return (
             f'<form><input type="hidden" name="span" value="{choice.span}"/><input type="search" '

@@ -44,8 +44,8 @@ def _advice_line(line: str) -> str:
     return "".join(parts)
 
 
-def _prose(words: str) -> str:
-    return text(re.sub(" {3,}", " ", words))
+def _prose(prose: str) -> str:
+    return text(re.sub(" {3,}", " ", prose))
 
 
 def _command(command: str) -> str:
@@ -61,8 +61,8 @@ def problems(findings: Sequence[Diagnosis], note: Note, limit: int | None) -> It
     groups.sort(key=lambda group: group is not server_problem)
     collapsed = [finding for group in groups[VISIBLE_ROWS:] for finding in group]
     label = counted(len(collapsed), "more problem")
-    if on_server := sum(not finding.place for finding in collapsed):
-        label += f", including {counted(on_server, 'server problem')}"
+    if server_count := sum(not finding.place for finding in collapsed):
+        label += f", including {counted(server_count, 'server problem')}"
     rows = cards((finding for group in groups for finding in group), note, limit)
     return folded("problems", list(rows), label)
 
@@ -103,13 +103,15 @@ def cards(
         if len(group) == 1:
             yield from rows
             continue
-        if unlisted := len(group) - len(rows):
-            rows.append(f'<p class="dim">{unlisted:,} more: open a queue to see its details.</p>')
+        if omitted_count := len(group) - len(rows):
+            rows.append(
+                f'<p class="dim">{omitted_count:,} more: open a queue to see its details.</p>'
+            )
         first = group[0]
         rank = first.severity.value
         subject = counted(len(group), "queue" if first.place else "finding")
-        places = [shortened(finding.place or finding.node) for finding in group]
-        what = f"{first.what} ({listed(places, 3)})" if all(places) else first.what
+        locations = [shortened(finding.place or finding.node) for finding in group]
+        what = f"{first.what} ({listed(locations, 3)})" if all(locations) else first.what
         has_one_note = len(set(map(note, group))) == 1
         summary = _summary(
             markup.tag(rank, rank), subject, what, note(first) if has_one_note else ""
@@ -155,9 +157,9 @@ def events(notices: Sequence[Notice], limit: int | None) -> Iterator[str]:
     for notice in reversed(notices):
         by_time.setdefault(notice.at, []).append(notice.finding)
     rows: list[str] = []
-    for at, findings in list(by_time.items())[:limit]:
-        times = dict.fromkeys(findings, when(at))
-        rows += cards(findings, times.__getitem__, limit, scope=f"event {at}")
+    for timestamp, findings in list(by_time.items())[:limit]:
+        times = dict.fromkeys(findings, when(timestamp))
+        rows += cards(findings, times.__getitem__, limit, scope=f"event {timestamp}")
     return folded("events", rows, "Earlier events")
 
 
@@ -206,26 +208,28 @@ def _ranges(view: ArchiveView) -> Iterator[tuple[str, str]]:
             yield "Longest gap", _gap(*gap)
     end = None
     for chain in view.chains[-MAX_LISTED:]:
-        begin = chain.begin_ms / 1000
-        if end is not None and begin > end:
-            yield "Gap", _gap(end, begin)
+        start = chain.begin_ms / 1000
+        if end is not None and start > end:
+            yield "Gap", _gap(end, start)
         end = chain.end_ms / 1000
         name = "Damaged" if chain.problems else "Restorable"
-        yield name, "; ".join((f"{when(begin)} to {when(end)}", *chain.problems))
+        yield name, "; ".join((f"{when(start)} to {when(end)}", *chain.problems))
     if not (view.exports or view.chains or view.error):
         yield "Restorable", "nothing"
 
 
-def _gap(begin: float, end: float) -> str:
-    return f"{when(begin)} to {when(end)} ({lasting(end - begin)})"
+def _gap(start: float, end: float) -> str:
+    return f"{when(start)} to {when(end)} ({lasting(end - start)})"
 
 
 def _checks(view: ArchiveView, now: float) -> Iterator[tuple[str, str]]:
-    if proof := view.proof:
-        at = proof.time_ms / 1000
-        passed = f"passed, with {counted(proof.jobs, 'job')}"
-        result = f"failed: {'; '.join(proof.differences)}" if proof.differences else passed
-        yield "Restore test", f"{when(at)}, {lasting(now - at)} ago: {result}"
+    if restore_test := view.proof:
+        timestamp = restore_test.time_ms / 1000
+        passed = f"passed, with {counted(restore_test.jobs, 'job')}"
+        result = (
+            f"failed: {'; '.join(restore_test.differences)}" if restore_test.differences else passed
+        )
+        yield "Restore test", f"{when(timestamp)}, {lasting(now - timestamp)} ago: {result}"
     elif not view.error:
         yield "Restore test", "none recorded"
     yield ("Read error", view.error) if view.error else ("Checked", when(view.at))

@@ -43,11 +43,11 @@ def schedulers(
     rows = []
     for queue, scheduler in entries[:max_rows]:
         cells = _first_cells(scheduler.title, link(queue), _status(scheduler, now), scheduler.jobs)
-        last = _time(scheduler.last_run, now) if scheduler.last_run else UNKNOWN
-        upcoming = _time(scheduler.next_run, now) if scheduler.next_run else "none"
+        last_run = _time(scheduler.last_run, now) if scheduler.last_run else UNKNOWN
+        next_run = _time(scheduler.next_run, now) if scheduler.next_run else "none"
         if scheduler.next_run and 0 <= now - scheduler.next_run <= LATE_SECONDS:
-            upcoming = "now"
-        rows.append((*cells, last, upcoming))
+            next_run = "now"
+        rows.append((*cells, last_run, next_run))
     return [
         *_table(("Scheduler", "Completed", "Failed", "Last run", "Next run"), rows, len(entries))
     ]
@@ -72,10 +72,10 @@ def _span(seconds: float | None) -> str:
     return f"{1000 * max(0, seconds):.0f}ms" if seconds < 1 else lasting(seconds)
 
 
-def _time(at: float, now: float) -> str:
-    distance = lasting(abs(now - at))
-    relative = f"in {distance}" if at > now else f"{distance} ago"
-    return f'<span title="{when(at)} UTC">{relative}</span>'
+def _time(timestamp: float, now: float) -> str:
+    distance = lasting(abs(now - timestamp))
+    relative = f"in {distance}" if timestamp > now else f"{distance} ago"
+    return f'<span title="{when(timestamp)} UTC">{relative}</span>'
 
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]], total: int) -> Iterator[str]:
@@ -90,6 +90,6 @@ def _table(head: Sequence[str], rows: Sequence[Sequence[str]], total: int) -> It
 
 
 def _cells(tag: str, row: Sequence[str]) -> str:
-    subject, *figures = row
-    cells = "".join(f'<{tag} class="n">{figure}</{tag}>' for figure in figures)
+    subject, *values = row
+    cells = "".join(f'<{tag} class="n">{value}</{tag}>' for value in values)
     return f"<{tag}>{subject}</{tag}>{cells}"

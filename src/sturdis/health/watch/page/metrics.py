@@ -63,28 +63,28 @@ def samples(view: View, history: History) -> Iterator[Sample]:
 
 
 def _of_archive(view: View) -> Iterator[Sample]:
-    if (stored := view.archive) is None:
+    if (backup := view.archive) is None:
         return
     if (has_problem := view.gauges.has_archive_problem) is not None:
         yield ARCHIVE_HEALTHY(int(not has_problem))
-    ends = (*(chain.end_ms for chain in stored.chains if not chain.problems), *stored.exports)
+    ends = (*(chain.end_ms for chain in backup.chains if not chain.problems), *backup.exports)
     if ends:
         yield archive.ARCHIVE_STORED(max(ends) / 1000)
-    if stored.proof and not stored.proof.differences:
-        yield archive.ARCHIVE_PROVEN(stored.proof.time_ms / 1000)
+    if backup.proof and not backup.proof.differences:
+        yield archive.ARCHIVE_PROVEN(backup.proof.time_ms / 1000)
 
 
 def _of_queues(view: View, history: History, at: float) -> Iterator[Sample]:
     # Queue metrics have no `db` label. If a name is in several databases, the target's wins.
-    own_last = sorted(view.snapshots, key=lambda snapshot: snapshot.queue.db is None)
-    unique = {snapshot.queue.base: snapshot for snapshot in own_last}.values()
+    sorted_snapshots = sorted(view.snapshots, key=lambda snapshot: snapshot.queue.db is None)
+    unique = {snapshot.queue.base: snapshot for snapshot in sorted_snapshots}.values()
     busiest = sorted(unique, key=lambda snapshot: -unfinished(snapshot.counts))
-    served = busiest[: exporter.MOST_QUEUES]
+    exported_snapshots = busiest[: exporter.MOST_QUEUES]
     try:
-        finished = history.finished(at - RECENT_SECONDS)
+        finished = history.count_finished(at - RECENT_SECONDS)
     except OutputError:  # the watcher already logs a warning for this
         finished = {}
-    for snapshot in sorted(served, key=lambda snapshot: snapshot.queue.base):
+    for snapshot in sorted(exported_snapshots, key=lambda snapshot: snapshot.queue.base):
         name, labels = str(snapshot.queue), (snapshot.queue.prefix, snapshot.queue.name)
         yield from exporter.state_samples(snapshot, int(1000 * at))
         if counts := finished.get(name):
@@ -98,6 +98,6 @@ def _of_queues(view: View, history: History, at: float) -> Iterator[Sample]:
             yield WORKERS(workers, *labels)
     if coverage := view.coverage:
         unsearched = max(0, coverage.keys - coverage.keys_searched)
-        yield exporter.LEFT_OUT(len(view.snapshots) - len(served) + coverage.unread)
-        yield exporter.SEARCHED(int(not unsearched and not coverage.lacks_nodes))
+        yield exporter.LEFT_OUT(len(view.snapshots) - len(exported_snapshots) + coverage.unread)
+        yield exporter.SEARCHED(int(not unsearched and not coverage.has_missing_nodes))
         yield exporter.UNSEARCHED(unsearched)

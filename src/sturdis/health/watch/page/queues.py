@@ -20,7 +20,7 @@ class _Cell(NamedTuple):
     format: Callable[[float], str] = markup.number
     is_failure: bool = False
 
-    def html(self) -> str:
+    def render(self) -> str:
         if self.value is None:
             return f'<td class="n">{UNKNOWN}</td>'
         kind = "n"
@@ -37,18 +37,18 @@ def _note(note: str) -> str:
 
 def _cells(view: View, name: str) -> dict[str, _Cell]:
     """Return a queue's cells by column. A phone shows the first ones without scrolling."""
-    figures = view.queues.get(name)
+    stats = view.queues.get(name)
     counts = view.counts.get(name, {})
     retrying = view.activity[name].retrying if name in view.activity else None
     # "Waiting" includes these states, which BullMQ counts separately.
     included = (f"{counts[key]:,} {key}" for key in ("prioritized", "paused") if counts.get(key))
     return {
-        "Waiting": _Cell(figures.waiting if figures else None, ", ".join(included)),
+        "Waiting": _Cell(stats.waiting if stats else None, ", ".join(included)),
         "Active": _Cell(counts.get("active")),
-        "Workers": _Cell(figures.workers if figures else None),
-        "Oldest": _Cell(figures.oldest if figures else None, format=lasting),
-        "Completed/min": _Cell(figures.throughput if figures else None),
-        "Failed/min": _Cell(figures.failures if figures else None, is_failure=True),
+        "Workers": _Cell(stats.workers if stats else None),
+        "Oldest": _Cell(stats.oldest if stats else None, format=lasting),
+        "Completed/min": _Cell(stats.throughput if stats else None),
+        "Failed/min": _Cell(stats.failures_per_minute if stats else None, is_failure=True),
         "Failed": _Cell(counts.get("failed"), is_failure=True),
         "Delayed": _Cell(counts.get("delayed"), f"{retrying:,} rescheduled" if retrying else ""),
         "Waiting for children": _Cell(counts.get("waiting-children")),
@@ -61,10 +61,10 @@ def table(view: View, names: Sequence[str], health: Assessment, link: QueueLink)
     yield from (f'<th class="n">{column}</th>' for column in _cells(view, names[0]))
     yield "</tr></thead><tbody>"
     for name in names:
-        status = health.of_queue(name)
+        status = health.get_queue_status(name)
         yield f'<tr {markup.key("queue", name)}><th scope="row">{link(name)}</th>'
         yield f"<td>{markup.tag(status.rank, status.label)}{_note(status.note)}</td>"
-        yield from (cell.html() for cell in _cells(view, name).values())
+        yield from (cell.render() for cell in _cells(view, name).values())
         yield "</tr>"
     yield "</tbody></table></div>"
 

@@ -18,7 +18,7 @@ class Scale(NamedTuple):
     min_exponent: int = 0
     """The smallest step is 10 to this power, so that a count gets no fractional ticks."""
 
-    def ticks(self, highest: float) -> dict[float, str]:
+    def compute_ticks(self, highest: float) -> dict[float, str]:
         """Return the label of each tick, evenly spaced from 0 to at least `highest`."""
         highest = highest or 1
         fitting = (unit for unit in self.units if 2 * unit[0] <= highest)

@@ -49,8 +49,8 @@ class Page(AbstractContextManager["Page"]):
         host = host.strip("[]")
         listener = _listen(host, port, has_password=bool(password))
         self._server = _Server(listener, watcher, password)
-        shown = f"[{host}]" if ":" in host else host
-        self.url = f"http://{shown}:{listener.getsockname()[1]}/"
+        url_host = f"[{host}]" if ":" in host else host
+        self.url = f"http://{url_host}:{listener.getsockname()[1]}/"
 
     def __enter__(self) -> Self:
         threading.Thread(target=self._server.serve_forever, args=(0.2,), daemon=True).start()
@@ -117,8 +117,8 @@ class _Server(MetricsServer):
 
     def _render(self, path: str, query: str) -> Response:
         if path == "/":
-            choice = content.Choice.parse(dict(parse_qsl(query)))
-            page = content.page(self._watcher.view, self._watcher.history, time.time(), choice)
+            params = content.Choice.parse(dict(parse_qsl(query)))
+            page = content.page(self._watcher.view, self._watcher.history, time.time(), params)
             return Response(HTTPStatus.OK, page.encode(), PAGE_HEADERS)
         return super().respond(path, query)
 
@@ -126,8 +126,8 @@ class _Server(MetricsServer):
 def _has_password(headers: Message, password: str) -> bool:
     scheme, _, login = headers.get("Authorization", "").partition(" ")
     try:
-        given = base64.b64decode(login).partition(b":")[2]
+        provided_password = base64.b64decode(login).partition(b":")[2]
     except ValueError:
         return False
-    wanted = password.encode(errors="surrogateescape")
-    return scheme.lower() == "basic" and hmac.compare_digest(given, wanted)
+    expected_password = password.encode(errors="surrogateescape")
+    return scheme.lower() == "basic" and hmac.compare_digest(provided_password, expected_password)

@@ -34,15 +34,15 @@ def examined(
         spec: As for `doctor`.
         store: As for `doctor`.
     """
-    began, routine = time.time(), Routine(repeats=False)
-    with routine.round() as masters:
+    started_at, routine = time.time(), Routine(repeats=False)
+    with routine.collect_samples() as masters:
         diagnoses = examine(routine=routine)
-    round_ = Round(began, time.time(), diagnoses, masters)
+    round_ = Round(started_at, time.time(), diagnoses, masters)
     archive, history = None, None
     with suppress(SturdisError, OSError):  # the findings are useful on their own
         if target := pinned(request, spec) if request else None:
             if store := store or target.archive:
-                archive = backup.view(target.advice(store), target.key_files, round_.at)
+                archive = backup.view(target.build_advice(store), target.key_files, round_.at)
             path = default_folder(target.name) / "history.db"
             history = History(path, EVERY) if path.is_file() else None
     view = View(
@@ -50,7 +50,7 @@ def examined(
         EVERY,
         round_.at,
         findings=diagnoses.found,
-        unseen=[unseen.reason for unseen in diagnoses.unseen],
+        unseen=[unavailable.reason for unavailable in diagnoses.unseen],
         queues=figures_of(round_, Baseline()),
         counts={name: queue.after.counts for name, queue in round_.queues.items()},
         memory=memory_of(round_),

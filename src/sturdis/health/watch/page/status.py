@@ -115,7 +115,7 @@ class Assessment:
             return UNCONFIRMED
         return f"for {lasting(self._now - finding.since)}" if finding.since else ""
 
-    def overall(self) -> Status:
+    def get_overall_status(self) -> Status:
         """Return the status line."""
         view = self._view
         if view.at is None:
@@ -124,7 +124,9 @@ class Assessment:
             age = lasting(self._now - view.at)
             return Status("serious stale", f"Status unknown: no check has finished for {age}")
         if self.problems:
-            return Status(max(self.problems, key=urgency).severity.value, self._problem_count())
+            return Status(
+                max(self.problems, key=urgency).severity.value, self._format_problem_count()
+            )
         if view.unseen:
             return Status("minor", "No problems found, but not everything could be checked")
         if any(delivery_warnings(view)):
@@ -136,7 +138,7 @@ class Assessment:
             return Status("minor", f"No problems, but {warnings}")
         return Status("well", "No problems")
 
-    def _problem_count(self) -> str:
+    def _format_problem_count(self) -> str:
         unconfirmed = sum(problem in self._view.unconfirmed for problem in self.problems)
         confirmed = len(self.problems) - unconfirmed
         if not confirmed:
@@ -145,14 +147,16 @@ class Assessment:
             return f"{counted(confirmed, 'problem')}, and {unconfirmed:,} {UNCONFIRMED}"
         return counted(confirmed, "problem")
 
-    def of_queue(self, name: str) -> Status:
+    def get_queue_status(self, name: str) -> Status:
         """Return the status of a queue."""
         findings = self.by_queue.get(name, [])
-        problems = [found for found in findings if is_problem(found) or found in self._unalerted]
+        problems = [
+            finding for finding in findings if is_problem(finding) or finding in self._unalerted
+        ]
         if problems:
-            return self._of_problem(problems[0], others=len(problems) - 1)
-        figures = self._view.queues.get(name)
-        if figures is None or is_stale(self._view, self._now):
+            return self._get_problem_status(problems[0], others=len(problems) - 1)
+        stats = self._view.queues.get(name)
+        if stats is None or is_stale(self._view, self._now):
             return Status("minor", "unknown")
         if self._refuses_writes:
             return Status("serious", "blocked")
@@ -161,16 +165,18 @@ class Assessment:
             return Status("minor", self._concerns[name])
         if name in self._paused:
             return Status("minor", "paused")
-        if figures.waiting and figures.workers == 0:
+        if stats.waiting and stats.workers == 0:
             return Status("minor", "no workers")
         if findings:
             return Status("minor", "warning")
         return Status("well", "ok")
 
-    def _of_problem(self, problem: Diagnosis, others: int) -> Status:
-        word = _WORDS.get(problem.id, "problem")
+    def _get_problem_status(self, problem: Diagnosis, others: int) -> Status:
+        label = _WORDS.get(problem.id, "problem")
         if others:
-            word += f" +{others}"
+            label += f" +{others}"
         if problem in self._view.unconfirmed:
-            return Status("minor", word, "not confirmed")
-        return Status(problem.severity.value, word, UNALERTED if problem in self._unalerted else "")
+            return Status("minor", label, "not confirmed")
+        return Status(
+            problem.severity.value, label, UNALERTED if problem in self._unalerted else ""
+        )

@@ -29,7 +29,7 @@ _SERIES = (
     _Series("waiting", lambda figures: figures.waiting, scales.COUNT),
     _Series("oldest", lambda figures: figures.oldest, scales.SECONDS, lasting),
     _Series("completed/min", lambda figures: figures.throughput, scales.RATE),
-    _Series("failed/min", lambda figures: figures.failures, scales.RATE),
+    _Series("failed/min", lambda figures: figures.failures_per_minute, scales.RATE),
     _Series("workers", lambda figures: figures.workers, scales.COUNT),
 )
 
@@ -50,15 +50,15 @@ class Trends(NamedTuple):
     axis: Axis
     marks: Sequence[Mark]
 
-    def timeline(self) -> str:
+    def render_timeline(self) -> str:
         """Return a lane for each incident, and one for the backup; empty if there is neither."""
-        lanes = self._incident_lanes() | self._backup_lane()
+        lanes = self._build_incident_lanes() | self._build_backup_lane()
         if not lanes:
             return ""
         chart = f"<div>{charts.timeline(self.axis, lanes)}{charts.labels(self.axis)}</div>"
         return _figure("Timeline", "", "", chart)
 
-    def _incident_lanes(self) -> dict[str, list[Mark]]:
+    def _build_incident_lanes(self) -> dict[str, list[Mark]]:
         groups: dict[str, list[Mark]] = {}
         for mark in sorted(self.marks, key=lambda mark: -mark.end):
             is_named = mark.what in groups or len(groups) < MAX_LANES
@@ -66,11 +66,11 @@ class Trends(NamedTuple):
         lanes = {}
         for what, group in groups.items():
             first, *others = {mark.place for mark in group}
-            places = f"{len(others) + 1:,} queues" if others else shortened(first, 40)
-            lanes[f"{places}: {what}" if places else what] = group
+            queue_label = f"{len(others) + 1:,} queues" if others else shortened(first, 40)
+            lanes[f"{queue_label}: {what}" if queue_label else what] = group
         return lanes
 
-    def _backup_lane(self) -> dict[str, list[Mark]]:
+    def _build_backup_lane(self) -> dict[str, list[Mark]]:
         if not (backup := self.view.archive):
             return {}
         ranges = [
@@ -81,11 +81,13 @@ class Trends(NamedTuple):
         age = lasting(self.axis.now - backup.at)
         return {f"Restorable from the backup (checked {age} ago)": ranges} if ranges else {}
 
-    def memory(self, history: History) -> str:
+    def render_memory(self, history: History) -> str:
         """Return the chart of the server's memory and its limit."""
-        points = history.memory(self.axis.span, self.axis.now)
-        used = [(at, point.used if point else None) for at, point in points]
-        limits = [(at, point.limit or None if point else None) for at, point in points]
+        points = history.get_memory_series(self.axis.span, self.axis.now)
+        used = [(timestamp, point.used if point else None) for timestamp, point in points]
+        limits = [
+            (timestamp, point.limit or None if point else None) for timestamp, point in points
+        ]
         marks = [mark for mark in self.marks if not mark.place]
         chart = charts.chart(
             self.axis, used, marks, "Memory and its limit", HEIGHT, limit=limits, scale=scales.BYTES
@@ -96,8 +98,8 @@ class Trends(NamedTuple):
 
     def queue(self, history: History, name: str) -> Iterator[str]:
         """Yield the charts of a queue."""
-        past = history.queue(name, self.axis.span, self.axis.now)
-        if not past:
+        samples = history.queue(name, self.axis.span, self.axis.now)
+        if not samples:
             yield '<p class="dim">No data for this period.</p>'
             return
         current = self.view.queues.get(name)
@@ -105,14 +107,16 @@ class Trends(NamedTuple):
         yield '<div class="charts">'
         for series in _SERIES:
             value = series.read(current) if current else None
-            shown = markup.UNKNOWN if value is None else series.format(value)
-            points = [(at, series.read(point) if point else None) for at, point in past]
+            value_text = markup.UNKNOWN if value is None else series.format(value)
+            points = [
+                (timestamp, series.read(point) if point else None) for timestamp, point in samples
+            ]
             peak = max(point or 0 for _at, point in points)
-            was_higher = peak > (value or 0) and series.format(peak) != shown
+            was_higher = peak > (value or 0) and series.format(peak) != value_text
             note = f"max {series.format(peak)}" if was_higher else ""
             title = f"{name}: {series.label}"
             chart = charts.chart(self.axis, points, marks, title, HEIGHT, scale=series.scale)
-            yield _figure(shown, series.label, note, chart)
+            yield _figure(value_text, series.label, note, chart)
         yield "</div>"
 
 

@@ -45,7 +45,7 @@ class Backoff(Struct, omit_defaults=True):
         if len(self.errors) < SAMPLED_JOBS:
             self.errors[job_id] = None
 
-    def add_again(self, job_id: str) -> None:
+    def record_retry(self, job_id: str) -> None:
         """Note a later attempt. A job that was only postponed before may have failed this time."""
         if self.errors.get(job_id) == "":
             self.errors[job_id] = None

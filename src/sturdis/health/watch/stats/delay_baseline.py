@@ -30,9 +30,9 @@ class DelayTotals(Struct, omit_defaults=True):
 
     def add(self, newer: "DelayTotals") -> None:
         """Add a later period, and fade out the oldest jobs."""
-        kept = min(1.0, REMEMBERED_JOBS / max(1, self.jobs + newer.jobs))
-        self.jobs = kept * (self.jobs + newer.jobs)
-        self.seconds = kept * (self.seconds + newer.seconds)
+        decay = min(1.0, REMEMBERED_JOBS / max(1, self.jobs + newer.jobs))
+        self.jobs = decay * (self.jobs + newer.jobs)
+        self.seconds = decay * (self.seconds + newer.seconds)
 
 
 class Pile(Struct):

@@ -119,7 +119,7 @@ class Window(Struct):
     errors: dict[str, int] = {}
     """The failed jobs by error signature."""
 
-    def fail(self, error: str) -> None:
+    def record_failure(self, error: str) -> None:
         """Count a failed job."""
         self.failed += 1
         if error not in self.errors and len(self.errors) >= MAX_ERRORS:
@@ -195,24 +195,24 @@ class Runs(Struct, omit_defaults=True):
         return max(self.last_completed or 0, self.last_failed or 0)
 
     @property
-    def failed_lately(self) -> int:
+    def recent_failures(self) -> int:
         """The failed jobs of the current incident or streak."""
         return self.failing.failed if self.failing else self.failed_in_a_row
 
     @property
-    def usual_share(self) -> float:
+    def baseline_failure_rate(self) -> float:
         """The usual failure rate. It starts at 0.1 and is never 0."""
-        return self._without_drift((self.usual_failures + 0.5) / (self.usual_runs + 5))
+        return self._limit_drift((self.usual_failures + 0.5) / (self.usual_runs + 5))
 
     @property
-    def _highest_likely_share(self) -> float:
+    def _failure_rate_upper_bound(self) -> float:
         return (self.usual_failures + 2) / (self.usual_runs + 5)  # allow for a small sample
 
-    def _without_drift(self, share: float) -> float:
-        return self.long_term_share.limit(share) if self.long_term_share else share
+    def _limit_drift(self, failure_rate: float) -> float:
+        return self.long_term_share.clamp(failure_rate) if self.long_term_share else failure_rate
 
     @property
-    def knows_usual_errors(self) -> bool:
+    def has_error_baseline(self) -> bool:
         """Whether there is a baseline and `errors` has not reached its size limit."""
         return self.usual_runs >= MIN_RUNS and len(self.errors) < MAX_ERRORS
 
@@ -220,7 +220,7 @@ class Runs(Struct, omit_defaults=True):
     def usual_duration(self) -> float:
         """The average run time, without a gradual slowdown."""
         if self.long_term_duration:
-            return self.long_term_duration.limit(self.duration)
+            return self.long_term_duration.clamp(self.duration)
         return self.duration
 
     @property
@@ -234,21 +234,21 @@ class Runs(Struct, omit_defaults=True):
         if failing is None:
             return ()
         by_count = sorted(failing.errors.items(), key=lambda item: -item[1])
-        main = [
+        main_errors = [
             (error, jobs) for error, jobs in by_count if jobs >= MAIN_ERROR_SHARE * failing.failed
         ]
         finished = failing.failed + failing.completed_between
         # Without a baseline, any error may be a usual one, unless nearly all jobs have it.
         if self.usual_runs < MIN_RUNS:
-            return tuple(error for error, jobs in main if jobs >= NEARLY_ALL * finished)
+            return tuple(error for error, jobs in main_errors if jobs >= NEARLY_ALL * finished)
 
         # A known error counts only if it alone clearly exceeds all the failures that are usual.
-        expected = self.usual_share * finished
-        most_by_chance = 1.5 * expected + 3 * sqrt(expected)
+        expected = self.baseline_failure_rate * finished
+        noise_threshold = 1.5 * expected + 3 * sqrt(expected)
         return tuple(
             error
-            for error, jobs in main
-            if jobs > most_by_chance or (self.knows_usual_errors and error not in self.errors)
+            for error, jobs in main_errors
+            if jobs > noise_threshold or (self.has_error_baseline and error not in self.errors)
         )
 
     @property
@@ -259,7 +259,7 @@ class Runs(Struct, omit_defaults=True):
         latest = sorted(self.latest_durations)[LATEST_DURATIONS // 2]
         return latest if latest >= SLOW_FACTOR * self.usual_duration else None
 
-    def fail(self, at: float, error: str, *, is_scheduler: bool = False) -> None:
+    def record_failure(self, at: float, error: str, *, is_scheduler: bool = False) -> None:
         """Count a job's final failure; `error` is its signature.
 
         Each scheduler run counts as a separate burst, since it is not a user repeating a request.
@@ -276,17 +276,17 @@ class Runs(Struct, omit_defaults=True):
             self.occasions_in_row += 1
 
         if self.failing:
-            self.failing.fail(error)
+            self.failing.record_failure(error)
             self.failing.completed_in_a_row = 0
-            self._weigh(self.failing, has_failed=True)
+            self._update_recovery_odds(self.failing, has_failed=True)
         elif full_window := self._add_to_windows(at, error, is_occasion=is_occasion):
-            self.begin_failing(full_window)
+            self.start_incident(full_window)
         elif self._is_streak_unlikely(at, FEW if is_scheduler else STREAK):
-            self.begin_failing()
+            self.start_incident()
 
     def _add_to_windows(self, at: float, error: str, *, is_occasion: bool) -> Window | None:
         """Count a failure outside an incident. Return the first window that reaches its limit."""
-        self._note_error(at, error)
+        self._record_error(at, error)
         is_new_error = self._is_new_error(at, error)
         self.pending = self.pending or Window(at)
         self.pending.failed += 1
@@ -295,46 +295,48 @@ class Runs(Struct, omit_defaults=True):
             if name == "new" and not is_new_error:
                 continue
             window = self.windows.setdefault(name, Window(at))
-            window.fail(error)
+            window.record_failure(error)
             if is_occasion:
                 window.occasions += 1
             has_lasted = window.failed >= limit.jobs and window.occasions >= limit.occasions
             is_full = has_lasted or window.failed >= limit.mass
-            if is_full and (name == "new" or not self._may_be_chance(window)):
+            if is_full and (name == "new" or not self._is_within_noise(window)):
                 return window
         return None
 
-    def _may_be_chance(self, window: Window) -> bool:
+    def _is_within_noise(self, window: Window) -> bool:
         if self.usual_runs < MIN_RUNS:
             return False
-        share = window.failed / (window.failed + window.completed)
-        log_odds = window.failed * log(share / self.usual_share)
+        failure_rate = window.failed / (window.failed + window.completed)
+        log_odds = window.failed * log(failure_rate / self.baseline_failure_rate)
         if window.completed:
-            log_odds += window.completed * log((1 - share) / (1 - self.usual_share))
+            log_odds += window.completed * log(
+                (1 - failure_rate) / (1 - self.baseline_failure_rate)
+            )
         return log_odds < log(INCIDENT_ODDS)
 
-    def _note_error(self, at: float, error: str) -> None:
+    def _record_error(self, at: float, error: str) -> None:
         if error not in self.errors and len(self.errors) < MAX_ERRORS:
             self.errors[error] = False
             if self.long_term_share:
                 self.first_seen[error] = at
 
     def _is_new_error(self, at: float, error: str) -> bool:
-        if not self.knows_usual_errors:
+        if not self.has_error_baseline:
             return False
         if not self.errors[error]:
             return True
-        began_lately = error in self.first_seen and at - self.first_seen[error] < NEW_ERROR_SECONDS
-        return began_lately and self.usual_share >= HIGH_USUAL_SHARE
+        is_recent = error in self.first_seen and at - self.first_seen[error] < NEW_ERROR_SECONDS
+        return is_recent and self.baseline_failure_rate >= HIGH_USUAL_SHARE
 
-    def _is_streak_unlikely(self, at: float, fewest_failures: int) -> bool:
+    def _is_streak_unlikely(self, at: float, min_failures: int) -> bool:
         # It must be clearly longer than any streak that turned out to be harmless.
-        fewest_occasions = max(FEW, 1.5 * self.usual_occasions)
-        if self.failed_in_a_row < fewest_failures or self.occasions_in_row < fewest_occasions:
+        min_bursts = max(FEW, 1.5 * self.usual_occasions)
+        if self.failed_in_a_row < min_failures or self.occasions_in_row < min_bursts:
             return False
         # Frequent jobs produce more random streaks, so they need a stricter threshold.
         interval = max(1.0, (at - self.first_in_row) / (self.occasions_in_row - 1))
-        probability = self.usual_share**self.occasions_in_row
+        probability = self.baseline_failure_rate**self.occasions_in_row
         return probability <= interval / FALSE_ALARM_SECONDS
 
     def check_streak(self, now: float, patience: float) -> None:
@@ -343,12 +345,14 @@ class Runs(Struct, omit_defaults=True):
             return
         is_long = self.failed_in_a_row >= LONG_STREAK and now - self.first_in_row >= patience
         if is_long or self.is_suspect:
-            self.begin_failing()
+            self.start_incident()
         else:
-            new = self.windows.get("new")
-            self.is_suspect = self.usual_runs < MIN_RUNS or bool(new and new.failed >= NEW_STREAK)
+            new_error_window = self.windows.get("new")
+            self.is_suspect = self.usual_runs < MIN_RUNS or bool(
+                new_error_window and new_error_window.failed >= NEW_STREAK
+            )
 
-    def begin_failing(self, window: Window | None = None) -> None:
+    def start_incident(self, window: Window | None = None) -> None:
         """Start an incident from a window, or by default from the current failure streak."""
         window = window or self.windows.get("most")
         # The windows were closed if one job name accounted for the start of the streak.
@@ -359,13 +363,13 @@ class Runs(Struct, omit_defaults=True):
             self.failing = Failing(
                 window.since, window.failed, window.completed, errors=window.errors
             )
-        self.forget_pending()
+        self.discard_pending()
         # The early part of a gradual rise has joined the baseline.
         if self.long_term_share:
             long_term_failures = self.long_term_share.value * self.usual_runs
             self.usual_failures = min(self.usual_failures, long_term_failures)
 
-    def complete(self, at: float, named: "Runs | None" = None) -> None:
+    def record_success(self, at: float, named: "Runs | None" = None) -> None:
         """Count a completed job.
 
         `named` holds the statistics for the job's name. If its usual failure rate is higher, that
@@ -381,65 +385,65 @@ class Runs(Struct, omit_defaults=True):
         if failing := self.failing:
             failing.completed += 1
             failing.completed_in_a_row += 1
-            self._weigh(failing, has_failed=False)
+            self._update_recovery_odds(failing, has_failed=False)
         elif pending := self.pending:
             pending.completed += 1
             for name, window in [*self.windows.items()]:
                 window.completed += 1
-                share = window.failed / (window.failed + window.completed)
-                least = self.least_share(name)
+                failure_rate = window.failed / (window.failed + window.completed)
+                min_rate = self.get_min_failure_rate(name)
                 if named and named.usual_runs >= MIN_RUNS:
-                    least = max(least, named.least_share(name))
-                if share < least or at - window.since > WINDOW_SECONDS:
+                    min_rate = max(min_rate, named.get_min_failure_rate(name))
+                if failure_rate < min_rate or at - window.since > WINDOW_SECONDS:
                     del self.windows[name]
             if not self.windows:
                 self.learn(pending)
         else:
             self._add_to_baseline(1, 0)
 
-    def least_share(self, name: str) -> float:
+    def get_min_failure_rate(self, name: str) -> float:
         """Return the minimum failure rate that keeps a window open."""
         if self.usual_runs < MIN_RUNS:
             return LIMITS["most"].share
         # A new error has no baseline rate.
         if name == "new":
             return LIMITS[name].share
-        usual = self._without_drift(self._highest_likely_share)
+        usual = self._limit_drift(self._failure_rate_upper_bound)
         # The second limit keeps the result below 100% where most jobs usually fail.
         unusual = min(USUAL_FACTOR * usual, (1 + usual) / 2)
         return max(LIMITS[name].share, unusual)
 
-    def _weigh(self, failing: Failing, *, has_failed: bool) -> None:
+    def _update_recovery_odds(self, failing: Failing, *, has_failed: bool) -> None:
         """Add an outcome to the sequential test that decides whether an incident is over."""
         # The cap keeps a single success from being infinitely strong evidence.
-        incident_share = min(0.97, failing.failed / (failing.failed + failing.completed_between))
-        incident_share = max(incident_share, self.least_share("some"))
+        incident_rate = min(0.97, failing.failed / (failing.failed + failing.completed_between))
+        incident_rate = max(incident_rate, self.get_min_failure_rate("some"))
         if has_failed:
-            odds = self.usual_share / incident_share
+            odds = self.baseline_failure_rate / incident_rate
         else:
-            odds = (1 - self.usual_share) / (1 - incident_share)
-        needed = log(RECOVERY_ODDS * failing.failed)
-        failing.recovery = min(needed, max(0.0, failing.recovery + log(odds)))
+            odds = (1 - self.baseline_failure_rate) / (1 - incident_rate)
+        threshold = log(RECOVERY_ODDS * failing.failed)
+        failing.recovery = min(threshold, max(0.0, failing.recovery + log(odds)))
 
         # One success is enough if the jobs run rarely, or if somebody has retried all of them.
         span = (self.last_failed or 0) - failing.since
         is_rare = not failing.completed_between and span >= RARE_SECONDS * (failing.failed - 1)
         is_fixed = not has_failed and (is_rare or failing.retried >= failing.failed)
-        failing.is_over = is_fixed or failing.recovery >= needed
+        failing.is_over = is_fixed or failing.recovery >= threshold
 
     def retry(self, failed_at: float) -> None:
         """Count the retry of a job that failed at `failed_at`."""
         if self.failing and failed_at >= self.failing.since:
             self.failing.retried += 1
 
-    def excuse(self) -> None:
+    def reset_failures(self) -> None:
         """Forget the current failures, since they are over or something else accounts for them."""
         self.failing = None
         self.failed_in_a_row = 0
         self.is_suspect = False
-        self.forget_pending()
+        self.discard_pending()
 
-    def forget_pending(self) -> None:
+    def discard_pending(self) -> None:
         """Close all windows, and keep their jobs out of the baseline."""
         self.windows = {}
         self.pending = None
@@ -455,17 +459,17 @@ class Runs(Struct, omit_defaults=True):
         self.errors = dict.fromkeys(self.errors, True)
 
     def _add_to_baseline(self, runs: int, failures: int) -> None:
-        kept = min(1.0, REMEMBERED_RUNS / (self.usual_runs + runs))
-        self.usual_runs = kept * (self.usual_runs + runs)
-        self.usual_failures = kept * (self.usual_failures + failures)
+        decay = min(1.0, REMEMBERED_RUNS / (self.usual_runs + runs))
+        self.usual_runs = decay * (self.usual_runs + runs)
+        self.usual_failures = decay * (self.usual_failures + failures)
         if self.long_term_share:
-            self.long_term_share.follow(self._highest_likely_share, self.last_run)
+            self.long_term_share.update(self._failure_rate_upper_bound, self.last_run)
         elif self.usual_runs >= LONG_TERM_RUNS:
-            self.long_term_share = LongTerm(self._highest_likely_share, self.last_run)
+            self.long_term_share = LongTerm(self._failure_rate_upper_bound, self.last_run)
 
-    def accept(self, failing: Failing) -> None:
+    def accept_as_baseline(self, failing: Failing) -> None:
         """End an incident, and accept its failure rate as normal."""
-        self.excuse()
+        self.reset_failures()
         self.long_term_share = None
         self.first_seen = {}
         self.errors |= dict.fromkeys(
@@ -473,23 +477,23 @@ class Runs(Struct, omit_defaults=True):
         )
         self.learn(failing)
 
-    def waited(self, seconds: float) -> None:
+    def record_wait(self, seconds: float) -> None:
         """Add a job's wait time to the average."""
         self.waits += 1
         self.wait += (seconds - self.wait) / min(self.waits, REMEMBERED_RUNS)
 
-    def ran(self, seconds: float, *, is_behind: bool) -> None:
+    def record_duration(self, seconds: float, *, is_behind: bool) -> None:
         """Count a job's run time. A slow run during a backlog stays out of the average."""
         self.latest_durations = [*self.latest_durations, seconds][-LATEST_DURATIONS:]
         if not is_behind or self.durations < MIN_RUNS or seconds < SLOW_FACTOR * self.duration:
             self.durations += 1
             self.duration += (seconds - self.duration) / min(self.durations, REMEMBERED_RUNS)
 
-    def keep_timings(self) -> None:
+    def commit_timings(self) -> None:
         """Confirm the averages after a healthy round."""
         self.healthy_timings = Timings(self.waits, self.wait, self.durations, self.duration)
         if self.long_term_duration:
-            self.long_term_duration.follow(self.duration, self.last_run)
+            self.long_term_duration.update(self.duration, self.last_run)
         elif self.durations >= LONG_TERM_DURATIONS:
             self.long_term_duration = LongTerm(self.duration, self.last_run)
 
@@ -508,7 +512,7 @@ class Runs(Struct, omit_defaults=True):
         """Whether these jobs fail unusually often, on either final or earlier attempts."""
         return self.failing is not None or (self.backoff is not None and self.backoff.is_incident)
 
-    def figures(self) -> JobFigures:
+    def snapshot(self) -> JobFigures:
         """Return an immutable copy of the statistics."""
         duration = self.usual_duration if self.slow_duration else self.duration
         return JobFigures(

@@ -24,13 +24,13 @@ class LongTerm(Struct):
     updated: float
     hours: int = FIRST_HOURS
 
-    def follow(self, baseline: float, at: float) -> None:
+    def update(self, baseline: float, at: float) -> None:
         """Add the current baseline, at most once an hour."""
         if at - self.updated >= HOUR:
             self.updated = at
             self.hours = min(self.hours + 1, REMEMBERED_HOURS)
             self.value += (baseline - self.value) / self.hours
 
-    def limit(self, baseline: float) -> float:
+    def clamp(self, baseline: float) -> float:
         """Cap a baseline at the allowed multiple of its long-term average."""
         return min(baseline, TOLERANCE * self.value)

@@ -78,15 +78,15 @@ class Record(Struct, omit_defaults=True):
     """One bit for each of the `LATEST_OUTCOMES`, set if the job failed. The newest is bit 0."""
 
     @classmethod
-    def begin(cls, since: float, now: float) -> "Record":
+    def create(cls, since: float, now: float) -> "Record":
         """Create the record for a newly discovered queue whose events start at `since`."""
         return cls(since, now, Runs(), Arrivals(since), Waits(), last_round=now, last_empty=since)
 
-    def note_outcome(self, *, has_failed: bool) -> None:
+    def record_outcome(self, *, has_failed: bool) -> None:
         """Add a finished job to `latest_failures`."""
         self.latest_failures = (self.latest_failures << 1 | has_failed) % 2**LATEST_OUTCOMES
 
-    def all_runs(self) -> list[Runs]:
+    def get_all_run_stats(self) -> list[Runs]:
         """Return the statistics of the whole queue, and then of its names and schedulers."""
         scheduled = (schedule.runs for schedule in self.schedules.values() if schedule.runs)
         return [self.total, *self.names.values(), *scheduled]
@@ -101,18 +101,18 @@ class Record(Struct, omit_defaults=True):
         """Return whether at least half of the completed jobs had this name."""
         return name in self.names and 2 * self.names[name].completed >= self.total.completed
 
-    def kin_of(self, schedule: Schedule) -> list[Schedule]:
+    def find_sibling_schedulers(self, schedule: Schedule) -> list[Schedule]:
         """Return other schedulers that add the same job, such as per-customer schedulers."""
         job = _DIGITS.sub("", schedule.job_name)
         others = (other for other in self.schedules.values() if other is not schedule)
         return [other for other in others if _DIGITS.sub("", other.job_name) == job]
 
-    def keeps_stalling(self, now: float) -> bool:
+    def is_stalling_repeatedly(self, now: float) -> bool:
         """Return whether jobs have stalled more often lately than a deployment explains."""
         if len(self.stalls) < MANY_STALLS or now - self.stalls[-1] > STALLS_SECONDS / MANY_STALLS:
             return False
         return now - self.stalls[0] < STALLS_SECONDS
 
-    def is_fruitless(self, now: float, every: float) -> bool:
+    def is_stuck_retrying(self, now: float, every: float) -> bool:
         """Return whether jobs have been rescheduled for too long without any completing."""
         return has_outlasted_a_blip(self.first_put_back, now, every)

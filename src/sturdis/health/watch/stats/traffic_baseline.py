@@ -56,8 +56,8 @@ class Arrivals(Struct, omit_defaults=True):
 
         This stays true for at most two days.
         """
-        least = max(FEW * late_seconds(every), 2 * max(self.gaps.values(), default=0))
-        return self.jobs >= STEADY_JOBS and least <= now - self.last < least + 2 * DAY
+        threshold = max(FEW * late_seconds(every), 2 * max(self.gaps.values(), default=0))
+        return self.jobs >= STEADY_JOBS and threshold <= now - self.last < threshold + 2 * DAY
 
 
 class Backlog(Struct):
@@ -79,7 +79,7 @@ class Backlog(Struct):
     last_late: float = 0
     """The last round in which it grew, or its next job was late."""
 
-    def explain(self, now: float) -> None:
+    def mark_queue_stopped(self, now: float) -> None:
         """Record that the queue is stopped, so that only later activity is evaluated."""
         self.is_explained = True
         self.counted_since = now
@@ -118,23 +118,25 @@ class Waits(Struct, omit_defaults=True):
         if self.backlog:
             self.backlog.fetched += 1
         elif seconds is not None:
-            number = int(at // every)
+            slot_index = int(at // every)
             jobs = 0
             total = 0.0
-            if self.slots and self.slots[-1][0] == number:
+            if self.slots and self.slots[-1][0] == slot_index:
                 _number, jobs, total = self.slots.pop()
-            self.slots.append((number, jobs + 1, total + seconds))
+            self.slots.append((slot_index, jobs + 1, total + seconds))
             del self.slots[:-MAX_SLOTS]
 
     def advance(self, now: float, wait: float, waiting: int, every: float) -> None:
         """Update the backlog from the next job's wait time and the number of waiting jobs."""
         if waiting and not wait:  # the next job has gone before its age could be read
             return
-        late = late_seconds(every)
+        late_threshold = late_seconds(every)
         backlog = self.backlog
         # Some queues are never empty, so a backlog also ends once no job was late for a while.
-        has_settled = backlog and wait < late and now - backlog.last_late > FEW * late
-        if wait <= late / 10 or has_settled:
+        has_settled = (
+            backlog and wait < late_threshold and now - backlog.last_late > FEW * late_threshold
+        )
+        if wait <= late_threshold / 10 or has_settled:
             # Only a harmless backlog may raise the usual peak.
             if backlog and not (backlog.is_late or backlog.is_explained):
                 keep_highest(self.peaks, now, backlog.longest_wait)
@@ -148,7 +150,7 @@ class Waits(Struct, omit_defaults=True):
                 self.usual_jobs = sum(jobs for _number, jobs, _total in self.slots) / max(1, rounds)
         backlog.counted_since = backlog.counted_since or now
         backlog.longest_wait = max(backlog.longest_wait, wait)
-        if wait >= late:
+        if wait >= late_threshold:
             backlog.last_late = now
         if waiting > backlog.most_jobs:
             backlog.most_jobs = waiting

@@ -35,13 +35,13 @@ class Reading:
 
     def __init__(self, block: Block, events: Sequence[Event] = ()) -> None:
         self.block, self.events = block, events
-        self.changes = block.changes = fold(events, is_bull=block.is_of_bull)
-        cleans = (event for event in events if event.kind == "cleaned")
-        block.cleaned = sum(count(event.fields.get(b"count")) for event in cleans)
+        self.changes = block.changes = fold(events, is_bull=block.is_bull)
+        clean_events = (event for event in events if event.kind == "cleaned")
+        block.cleaned = sum(count(event.fields.get(b"count")) for event in clean_events)
         pauses = [event.kind for event in events if event.kind in ("paused", "resumed")]
         block.is_paused = pauses[-1] == "paused" if pauses else None
 
-    def store_contents(self, store: Callable[[Block], None]) -> None:
+    def flush_contents(self, store: Callable[[Block], None]) -> None:
         """Flush the changes up to the last fetched job as a separate block, to save memory."""
         block = self.block
         ends = (end for end, change in enumerate(block.changes, start=1) if change.fields)
@@ -60,13 +60,13 @@ def with_delayed_ids(masters: Masters, bulls: Readings) -> Readings:
     """Add job ids to Bull's `delayed` events, which carry only the due time."""
     times: dict[Queue, list[int]] = {}
     ranges: dict[Queue, list[Command]] = {}
-    for queue, reading in bulls.items():
-        details = dict.fromkeys(event.detail for event in reading.events if event.job is None)
+    for queue, batch in bulls.items():
+        details = dict.fromkeys(event.detail for event in batch.events if event.job is None)
         times[queue] = [int(due) for due in details if due.isdigit()]
         scores = ((due * DELAY_UNIT, f"({(due + 1) * DELAY_UNIT}") for due in times[queue])
         ranges[queue] = [("ZRANGEBYSCORE", queue.key("delayed"), *span) for span in scores]
     completed = {}
-    for queue, replies in masters.ask(ranges).items():
+    for queue, replies in masters.execute_per_queue(ranges).items():
         events = [*bulls[queue].events]
         # Append these last: a job that is currently delayed was delayed after all its other events.
         for due, reply in zip(times[queue], replies, strict=True):
@@ -87,25 +87,27 @@ def read_jobs(
         RefusedError: The user may not read them.
     """
     budget.of(link).purpose = "save"
-    wanted: dict[bytes, tuple[Queue, Change]] = {}
+    changes_by_key: dict[bytes, tuple[Queue, Change]] = {}
     bases: dict[bytes, bytes] = {}
-    new = set()
-    for queue, reading in readings.items():
+    new_keys = set()
+    for queue, batch in readings.items():
         base = queue.key(b"")
-        written = {event.job for event in reading.events if not _is_start(event)}
-        begun = {event.job for event in reading.events if event.kind in _OF_JOBS_WITH_PARTS}
-        for job, change in {to_bytes(change.id): change for change in reading.changes}.items():
+        modified_ids = {event.job for event in batch.events if not _is_start(event)}
+        started_ids = {event.job for event in batch.events if event.kind in _OF_JOBS_WITH_PARTS}
+        for job, change in {to_bytes(change.id): change for change in batch.changes}.items():
             if change.state in ("completed", "removed"):
                 continue
-            if change.state != "active" or job in written:
-                wanted[base + job], bases[base + job] = (queue, change), base
-            if change.added and job not in begun and not reading.block.is_of_bull:
-                new.add(base + job)
-    read = partial(reader.read_by_key, link, bases=bases, new=new)
-    for jobs in reader.skipping_large(read, [*wanted], lambda _key: on_unread(), attrgetter("key")):
+            if change.state != "active" or job in modified_ids:
+                changes_by_key[base + job], bases[base + job] = (queue, change), base
+            if change.added and job not in started_ids and not batch.block.is_bull:
+                new_keys.add(base + job)
+    read = partial(reader.read_by_key, link, bases=bases, new=new_keys)
+    for jobs in reader.skipping_large(
+        read, [*changes_by_key], lambda _key: on_unread(), attrgetter("key")
+    ):
         changes: dict[Queue, list[Change]] = defaultdict(list)
         for content in jobs:
-            queue, change = wanted[content.key]
+            queue, change = changes_by_key[content.key]
             change.fields, change.parts = content.fields, content.parts or None
             changes[queue].append(change)
         _add_places(link, readings, changes)
@@ -118,46 +120,48 @@ def _is_start(event: Event) -> bool:
     return is_promotion or event.kind == "active"
 
 
-def _add_places(link: Link, readings: Readings, read: Mapping[Queue, Sequence[Change]]) -> None:
+def _add_places(
+    link: Link, batches: Readings, changes_by_queue: Mapping[Queue, Sequence[Change]]
+) -> None:
     """Look up each job's position in the state indicated by its events.
 
     A job that is not found there has since changed state or been deleted.
     """
-    in_sets: dict[tuple[Queue, str], list[Change]] = defaultdict(list)
-    for queue, changes in read.items():
+    changes_by_set: dict[tuple[Queue, str], list[Change]] = defaultdict(list)
+    for queue, changes in changes_by_queue.items():
         for change in changes:
             has_priority = (change.fields or {}).get("priority", "0") != "0"
             state = "prioritized" if has_priority and change.state == "waiting" else change.state
             if state in SCORED:
-                in_sets[queue, state].append(change)
+                changes_by_set[queue, state].append(change)
     commands: list[Command] = []
-    for (queue, state), changes in in_sets.items():
+    for (queue, state), changes in changes_by_set.items():
         commands.append(("ZMSCORE", queue.key(state), *(change.id for change in changes)))
-    with_waiting = [queue for queue, changes in read.items() if _waiting(changes)]
-    for queue in with_waiting:
-        length = budget.page(link, len(_waiting(readings[queue].changes)) + FRONT)
+    waiting_queues = [queue for queue, changes in changes_by_queue.items() if _waiting(changes)]
+    for queue in waiting_queues:
+        length = budget.page(link, len(_waiting(batches[queue].changes)) + FRONT)
         # Until BullMQ 6, pausing a queue renames its list.
         commands += [("LRANGE", queue.key(part), -length, -1) for part in ("wait", "paused")]
     replies = iter(ask(link, commands))
-    for ((_queue, state), changes), reply in zip(in_sets.items(), replies, strict=False):
+    for ((_queue, state), changes), reply in zip(changes_by_set.items(), replies, strict=False):
         for change, score in zip(changes, array(reply), strict=False):
             if isinstance(score, bytes):
                 change.state, change.place = state, score.decode()
-    for queue, waiting, paused in zip(with_waiting, replies, replies, strict=True):
-        _add_front(readings[queue], [*strings(waiting), *strings(paused)])
+    for queue, waiting, paused in zip(waiting_queues, replies, replies, strict=True):
+        _add_front(batches[queue], [*strings(waiting), *strings(paused)])
 
 
 def _waiting(changes: Sequence[Change]) -> dict[str, Change]:
     return {change.id: change for change in changes if change.state == "waiting"}
 
 
-def _add_front(reading: Reading, tail: Sequence[bytes]) -> None:
+def _add_front(batch: Reading, tail: Sequence[bytes]) -> None:
     """Record the order of the front of the wait list if it contains newly added jobs.
 
     New jobs that are not found there were added to the back.
     """
-    line, entered, end = [*map(to_text, reversed(tail))], _waiting(reading.changes), 0
-    for position, job in enumerate(line, start=1):
-        if job in entered:
-            entered[job].place, end = "", position
-    reading.block.front = line[:end]
+    job_ids, waiting_changes, end = [*map(to_text, reversed(tail))], _waiting(batch.changes), 0
+    for position, job in enumerate(job_ids, start=1):
+        if job in waiting_changes:
+            waiting_changes[job].place, end = "", position
+    batch.block.front = job_ids[:end]

@@ -64,7 +64,7 @@ class Tally:
         # Jobs added in the first read after a count may already be part of that count.
         self.at_least += (added if self.counted is None else 0) - ended
 
-    def settle(self) -> bool:
+    def reconcile(self) -> bool:
         """Reset the lower bound to the latest count, and return whether jobs were missing.
 
         Call this only after all events up to that count were passed to `note`.
@@ -88,12 +88,12 @@ class Census:
 
     def __init__(self) -> None:
         self.tallies: dict[Queue, Tally] = {}
-        self._keys: dict[tuple[str, int], int] | None = None
+        self._key_counts: dict[tuple[str, int], int] | None = None
         self._cursors: dict[tuple[str, int], bytes] = {}
         """SCAN cursors of the unfinished searches for new queues, by master and database."""
-        self._search_again: set[tuple[str, int]] = set()
+        self._pending_rescans: set[tuple[str, int]] = set()
         self._non_queues: set[Queue] = set()
-        self._marks: dict[Queue, int] = {}
+        self._restore_mark_counts: dict[Queue, int] = {}
         self._writes: list[str] = []
         self._evictions: int | None = None
         self.has_shrunk = self.has_writes = self.has_evicted = False
@@ -101,29 +101,33 @@ class Census:
 
     def has_changed(self, masters: Masters, *, had_events: bool) -> bool:
         """Return whether the number of keys without a TTL has changed since the last call."""
-        before, keys = self._keys, {}
+        before, keys = self._key_counts, {}
         infos = []
-        for name, link in masters.links.items():
-            keys[name, link.db] = 0
-            if isinstance(fields := info(link), Unseen):
+        for name, conn in masters.links.items():
+            keys[name, conn.db] = 0
+            if isinstance(fields := info(conn), Unseen):
                 before = None
                 continue
             infos.append(fields)
             for db, line in fields.items():
-                if re.fullmatch(r"db\d+", db) and (int(db[2:]) == link.db or not link.is_of_db):
+                if re.fullmatch(r"db\d+", db) and (
+                    int(db[2:]) == conn.db or not conn.has_explicit_db
+                ):
                     sizes = parts(line)
                     keys[name, int(db[2:])] = number(sizes, "keys") - number(sizes, "expires")
-        self._keys = keys
-        self.has_shrunk = before is not None and sum(keys.values()) < self._fewest_keys(before)
-        self._note_counters(infos)
+        self._key_counts = keys
+        self.has_shrunk = before is not None and sum(keys.values()) < self._estimate_min_keys(
+            before
+        )
+        self._update_counters(infos)
         self.has_writes |= had_events or keys != before
         if had_events or keys != before:
-            self._search_again.update(keys)
-            for tally in self.tallies.values():
-                tally.is_stale = True
+            self._pending_rescans.update(keys)
+            for tracker in self.tallies.values():
+                tracker.is_stale = True
         return keys != before
 
-    def _note_counters(self, infos: Sequence[Mapping[str, str]]) -> None:
+    def _update_counters(self, infos: Sequence[Mapping[str, str]]) -> None:
         writes = [fields.get("rdb_changes_since_last_save", "") for fields in infos]
         evictions = sum(number(fields, "evicted_keys") for fields in infos)
         self.has_writes = writes != self._writes
@@ -131,28 +135,30 @@ class Census:
         self.has_evicted = has_grown and any(map(may_evict_jobs, infos))
         self._writes, self._evictions = writes, evictions
 
-    def _fewest_keys(self, before: Mapping[tuple[str, int], int]) -> int:
+    def _estimate_min_keys(self, before: Mapping[tuple[str, int], int]) -> int:
         """Estimate the lowest key count to expect, from the last poll and the events since."""
         total = sum(before.values())
-        for tally in self.tallies.values():
-            if tally.growth is not None:
-                total += tally.growth - KEYS_OF_STATES
-            tally.growth = None
+        for tracker in self.tallies.values():
+            if tracker.growth is not None:
+                total += tracker.growth - KEYS_OF_STATES
+            tracker.growth = None
         return total
 
-    def new_queues(self, masters: Masters, known: Collection[Queue]) -> Iterator[QueueSnapshot]:
+    def scan_new_queues(
+        self, masters: Masters, known: Collection[Queue]
+    ) -> Iterator[QueueSnapshot]:
         """Run one SCAN step on each database, and yield the new queues that it finds."""
-        for location in self._search_again - self._cursors.keys():
-            self._search_again.discard(location)
+        for location in self._pending_rescans - self._cursors.keys():
+            self._pending_rescans.discard(location)
             self._cursors[location] = b"0"
         for (name, db), cursor in [*self._cursors.items()]:
             del self._cursors[name, db]
-            if (link := masters.links.get(name)) is None:
+            if (conn := masters.links.get(name)) is None:
                 continue
-            own_db = None if db == link.db else db
-            with keyspace.selected(link, own_db):
+            own_db = None if db == conn.db else db
+            with keyspace.selected(conn, own_db):
                 scan = ("SCAN", cursor, "MATCH", bullmq.PATTERN, "COUNT", MOST_KEYS_A_STEP)
-                match ask(link, [scan]):
+                match ask(conn, [scan]):
                     case [(bytes(next_cursor), keys)]:
                         if next_cursor != b"0":
                             self._cursors[name, db] = next_cursor
@@ -160,15 +166,15 @@ class Census:
                             bullmq.named_by(key, own_db, any_bytes=True) for key in strings(keys)
                         )
                         unknown = {*filter(None, names)}.difference(known, self._non_queues)
-                        on_master = [queue for queue in unknown if masters.is_on(name, queue)]
-                        snapshots = self._look(link, on_master[: queues.LOOKED_AT])
+                        on_master = [queue for queue in unknown if masters.owns_queue(name, queue)]
+                        snapshots = self._inspect_queues(conn, on_master[: queues.LOOKED_AT])
                     case _:
                         snapshots = []
             yield from snapshots
 
-    def _look(self, link: Link, names: list[Queue]) -> list[QueueSnapshot]:
+    def _inspect_queues(self, conn: Link, names: list[Queue]) -> list[QueueSnapshot]:
         try:
-            snapshots = queues.look(link, names)
+            snapshots = queues.look(conn, names)
         except RefusedError:  # another application's keys; leave them to the next export
             snapshots = []
         if len(self._non_queues) < MAX_OTHER_NAMES:
@@ -178,34 +184,38 @@ class Census:
     def count(self, masters: Masters) -> None:
         """Count the unfinished jobs of the queues that may have lost some."""
         now, due = time.monotonic(), {}
-        for queue, tally in self.tallies.items():
-            is_due = tally.is_stale and now - tally.counted_at >= COUNT_SECONDS
-            if tally.counted is not None or not (is_due or self.has_shrunk):
+        for queue, tracker in self.tallies.items():
+            is_due = tracker.is_stale and now - tracker.counted_at >= COUNT_SECONDS
+            if tracker.counted is not None or not (is_due or self.has_shrunk):
                 continue
             states = list(_UNFINISHED)
-            if tally.sizes is not None and not tally.has_events:
-                states = [state for state in states if tally.sizes.get(state.part)]
+            if tracker.sizes is not None and not tracker.has_events:
+                states = [state for state in states if tracker.sizes.get(state.part)]
             if states:
                 due[queue] = {state.part: (state.count, queue.key(state.part)) for state in states}
         commands = {queue: [*counts.values()] for queue, counts in due.items()}
-        for queue, sizes in masters.ask(commands).items():
-            tally = self.tallies[queue]
-            tally.sizes = dict(zip(due[queue], map(count, sizes), strict=True))
-            tally.counted, tally.counted_at = sum(tally.sizes.values()), now
-            tally.has_events = tally.is_stale = False
-            tally.ended_since_count = 0
+        for queue, sizes in masters.execute_per_queue(commands).items():
+            tracker = self.tallies[queue]
+            tracker.sizes = dict(zip(due[queue], map(count, sizes), strict=True))
+            tracker.counted, tracker.counted_at = sum(tracker.sizes.values()), now
+            tracker.has_events = tracker.is_stale = False
+            tracker.ended_since_count = 0
 
-    def forget_marks(self) -> None:
+    def reset_restore_marks(self) -> None:
         """Reset the cached restore marker counts, since a restart may have erased the markers."""
-        self._marks = {}
+        self._restore_mark_counts = {}
 
     def was_restored(self, masters: Masters, names: Collection[Queue]) -> bool:
         """Return whether a restore has written to one of these queues since the last call."""
-        replies = masters.ask({queue: [("HLEN", queue.key(MARKS))] for queue in names})
-        before = self._marks
-        self._marks = before | {queue: count(size) for queue, (size,) in replies.items()}
-        return any(self._marks[queue] > before.get(queue, 0) for queue in names)
+        replies = masters.execute_per_queue(
+            {queue: [("HLEN", queue.key(MARKS))] for queue in names}
+        )
+        before = self._restore_mark_counts
+        self._restore_mark_counts = before | {
+            queue: count(size) for queue, (size,) in replies.items()
+        }
+        return any(self._restore_mark_counts[queue] > before.get(queue, 0) for queue in names)
 
-    def forget_other_names(self) -> None:
+    def clear_non_queue_cache(self) -> None:
         """Clear the cache of names that were not queues, so that they are checked again."""
         self._non_queues.clear()

@@ -98,8 +98,8 @@ class Recorder:
         self.refusal = ""
         """The reason the server denies access to queue events, or empty if access is allowed."""
         self._follower, self._waiter, self._census = Follower(), Waiter(), Census()
-        self._rereader = Rereader(self._block, self._store_block, self.export_wanted.set)
-        self._polled: dict[Queue, Block] = {}
+        self._rereader = Rereader(self._new_block, self._store_block, self.export_wanted.set)
+        self._polled_blocks: dict[Queue, Block] = {}
         """Blocks held until the next read, which shows whether a bulk deletion preceded them."""
         self._polled_cursors: dict[Queue, str] = {}
         self._thread = Thread(target=self._run, name="journal", daemon=True)
@@ -145,7 +145,7 @@ class Recorder:
                     cursors[block.name] = block.cursor
         for name, cursor in cursors.items():
             if cursor and self._is_in_scope(name):
-                self._follower.follow(self._on_server(name), cursor)
+                self._follower.follow(self._to_server_queue(name), cursor)
 
     def sync(self) -> frozenset[Queue] | None:
         """Store all events up to now. Return the followed queues, or None on failure."""
@@ -161,9 +161,9 @@ class Recorder:
         is_stored = synced is not None and self._writer.flush(SYNC_SECONDS)
         return synced if is_stored else None
 
-    def published(self, since_ms: int) -> dict[Queue, set[bytes]]:
+    def read_bull_changes(self, since_ms: int) -> dict[Queue, set[bytes]]:
         """Call `sync`, then return the changed jobs of each Bull queue with no missed events."""
-        followed = map(self._on_server, self.sync() or ())
+        followed = map(self._to_server_queue, self.sync() or ())
         jobs = {queue: set[bytes]() for queue in followed if queue not in self._follower.cursors}
         names = segments.stored_since(self._store, since_ms) if jobs else []
         for segment in segments.read(self._writer.store, names):
@@ -171,20 +171,20 @@ class Recorder:
                 return {}
             for block in segment.blocks:
                 if block.gap:
-                    jobs.pop(self._on_server(block.name), None)
-                elif (changed := jobs.get(self._on_server(block.name))) is not None:
+                    jobs.pop(self._to_server_queue(block.name), None)
+                elif (changed := jobs.get(self._to_server_queue(block.name))) is not None:
                     changed.update(to_bytes(change.id) for change in block.changes)
         return jobs
 
-    def note_jobs(self, export: Path, began_ms: int) -> None:
+    def load_job_relations(self, export: Path, began_ms: int) -> None:
         """Load each job's parent and deduplication ID from an export file."""
         with export.open("rb") as lines:
             self._rereader.relatives.load(lines, began_ms)
 
-    def note_export(self, record: Record, held: Collection[Queue]) -> None:
+    def register_export(self, record: Record, held: Collection[Queue]) -> None:
         """Follow an export's queues too, and watch the `held` queues for restores."""
         self._exported = record
-        names = frozenset(map(self._on_server, filter(self._is_in_scope, held)))
+        names = frozenset(map(self._to_server_queue, filter(self._is_in_scope, held)))
         self._suspect_queues = (
             self._suspect_queues | names if self.export_wanted.is_set() else names
         )
@@ -242,40 +242,40 @@ class Recorder:
         self._writer.add(block)
 
     @property
-    def _left_out(self) -> dict[Queue, str]:
+    def _skipped_queues(self) -> dict[Queue, str]:
         return self._follower.refused | self._follower.unread
 
     def _is_in_scope(self, name: Queue) -> bool:
         address = self._server.address
         return not address.is_of_db or (name.db or 0) == address.db
 
-    def _on_server(self, name: Queue) -> Queue:
+    def _to_server_queue(self, name: Queue) -> Queue:
         db = name.db or 0
         return Queue(name.prefix, name.name, None if db == self._server.address.db else db)
 
-    def _in_store(self, queue: Queue) -> Queue:
+    def _to_stored_queue(self, queue: Queue) -> Queue:
         db = self._server.address.db if queue.db is None else queue.db
         return Queue(queue.prefix, queue.name, db or None)
 
     def _run(self) -> None:
-        with self._follower, closing(self._waiter), self._rereader.relatives, ExitStack() as end:
-            end.callback(self._stop)  # wake any waiters if this thread crashes
+        with self._follower, closing(self._waiter), self._rereader.relatives, ExitStack() as stack:
+            stack.callback(self._stop)  # wake any waiters if this thread crashes
             while not self._is_stopped:
                 try:
-                    with self._server.link() as link, Masters(link) as masters:
+                    with self._server.link() as conn, Masters(conn) as masters:
                         self._follow(masters)
                 except (SturdisError, RefusedError) as error:
-                    self._fail(error)
+                    self._handle_failure(error)
 
-    def _fail(self, error: SturdisError | RefusedError) -> None:
+    def _handle_failure(self, error: SturdisError | RefusedError) -> None:
         now = time.monotonic()
-        if isinstance(error, RefusedError) and ErrorReply(str(error)).withheld:
+        if isinstance(error, RefusedError) and ErrorReply(str(error)).is_command_unavailable:
             self.refusal = str(error)
         elif self._failing_since is None:
             why = f"{error.what}: {error.why}" if isinstance(error, SturdisError) else str(error)
             self._notify(notices.Interrupted("the queues' events are not being read", why))
         self._failing_since = self._failing_since or now
-        self._census.forget_marks()
+        self._census.reset_restore_marks()
         self._finish_sync(self._syncs_requested, None)
         pause = min(MAX_RECONNECT_SECONDS, RECONNECT_SECONDS + (now - self._failing_since) / 10)
         self._pause(segments.HEARTBEAT_SECONDS if self.refusal else pause)
@@ -288,49 +288,49 @@ class Recorder:
             is_last, ticket = self._is_stopped, self._syncs_requested
             is_syncing = ticket > self._syncs_answered
             if is_syncing:
-                self._follower.verify()
+                self._follower.schedule_gap_check()
             is_poll_due = is_syncing or time.monotonic() - polled_at >= self.pace.look_seconds
             if is_poll_due and not is_last:
                 is_read_due |= self._poll(masters, had_events=had_events)
                 polled_at, had_events = time.monotonic(), False
-            began = time.monotonic()
+            started_at = time.monotonic()
             has_events = (is_read_due or is_syncing) and self._read(masters)
             had_events |= has_events
             if is_syncing:
-                followed = self._follower.queues - self._left_out.keys()
-                self._finish_sync(ticket, frozenset(map(self._in_store, followed)))
+                followed = self._follower.queues - self._skipped_queues.keys()
+                self._finish_sync(ticket, frozenset(map(self._to_stored_queue, followed)))
             if is_last:
                 return
             if has_events:
-                self._pause(began + self.pace.read_seconds - time.monotonic())
+                self._pause(started_at + self.pace.read_seconds - time.monotonic())
             else:
                 is_read_due = self._wait(masters, polled_at + self.pace.look_seconds)
             is_read_due |= has_events
 
     def _on_connect(self, masters: Masters) -> None:
         """Start on a new connection. Anything missed while disconnected must show as a gap."""
-        running = run_ids(masters)
-        self._is_new_process = bool(self._run_ids) and running != self._run_ids
+        current_run_ids = run_ids(masters)
+        self._is_new_process = bool(self._run_ids) and current_run_ids != self._run_ids
         if self._is_new_process and time.monotonic() - self._current_at < RESTART_SECONDS:
             self._current_at = time.monotonic()
         if self._is_new_process:
             self.export_wanted.set()
-        self._run_ids = running
+        self._run_ids = current_run_ids
         if not self._has_searched:  # an export follows, so their earlier events are not needed
             for snapshot in discovery.find(masters)[0]:
                 if snapshot.queue not in self._follower.cursors:
-                    self._add(masters, snapshot, is_new=False)
+                    self._add_queue(masters, snapshot, is_new=False)
             self._has_searched = True
-        self._follower.verify()
+        self._follower.schedule_gap_check()
 
     def _wait(self, masters: Masters, until: float) -> bool:
         """Wait for an event, and return whether a read is due."""
-        began = time.monotonic()
-        has_news = self._waiter.wait(self._follower, masters, until - began)
-        was_suspended = time.monotonic() > max(began, until) + BLIND_SECONDS
+        started_at = time.monotonic()
+        has_events = self._waiter.wait(self._follower, masters, until - started_at)
+        was_suspended = time.monotonic() > max(started_at, until) + BLIND_SECONDS
         if not was_suspended:
             self._current_at = time.monotonic()
-        return has_news
+        return has_events
 
     def _pause(self, seconds: float) -> None:
         with self._changed:
@@ -347,20 +347,20 @@ class Recorder:
         """Record pending events for at most ten seconds. Return whether there were any."""
         has_events, deadline = False, time.monotonic() + 10
         while True:
-            began, cursors = time.monotonic(), dict(self._follower.cursors)
+            started_at, cursors = time.monotonic(), dict(self._follower.cursors)
             batches = self._follower.read(masters)
             is_blind = time.monotonic() - self._current_at > BLIND_SECONDS
             self._record(masters, batches, cursors, is_blind=is_blind)
             has_events |= bool(batches)
             if not any(batch.has_more for batch in batches):
-                self._current_at = began
+                self._current_at = started_at
                 break
-            if began > deadline:
+            if started_at > deadline:
                 return True
-        while self._polled:
-            self._store_block(self._polled.popitem()[1])
-        self._note_recovery()
-        shrunk = [queue for queue, tally in self._census.tallies.items() if tally.settle()]
+        while self._polled_blocks:
+            self._store_block(self._polled_blocks.popitem()[1])
+        self._record_recovery()
+        shrunk = [queue for queue, counts in self._census.tallies.items() if counts.reconcile()]
         broken = [batch.queue for batch in batches if batch.gap in ("reset", "rollback")]
         if shrunk or broken:
             self.export_wanted.set()
@@ -372,13 +372,13 @@ class Recorder:
             self.restore_seen.set()
         return has_events
 
-    def _note_recovery(self) -> None:
+    def _record_recovery(self) -> None:
         if self._failing_since is not None and not self.refusal:
             self._notify(notices.Recovered(time.monotonic() - self._failing_since))
         self._failing_since, self._is_new_process = None, False
         if self._follower.unread and not self.refusal:
             self.export_wanted.set()  # so that `status` reports the larger data loss window
-        self.refusal = next(iter(self._left_out.values()), "")
+        self.refusal = next(iter(self._skipped_queues.values()), "")
 
     def _record(
         self, masters: Masters, batches: list[Batch], cursors: dict[Queue, str], *, is_blind: bool
@@ -386,7 +386,7 @@ class Recorder:
         """Record batches. If the server fails, keep the events without the jobs' data."""
         readings: dict[Queue, Reading] = {}
         for batch in batches:
-            block = self._block(batch.queue, cursors.get(batch.queue, ""))
+            block = self._new_block(batch.queue, cursors.get(batch.queue, ""))
             block.cursor, block.gap = batch.cursor, batch.gap
             is_unread = batch.gap == "trimmed" or (
                 batch.gap == "unsubscribed" and not self._is_new_process
@@ -394,12 +394,12 @@ class Recorder:
             block.is_blind = bool(batch.gap) and (is_blind or is_unread)
             block.was_busy = batch.gap == "reset" and batch.queue in self._busy
             readings[batch.queue] = Reading(block, batch.events)
-            if batch.gap or any(event.is_cut for event in batch.events):
+            if batch.gap or any(event.is_truncated for event in batch.events):
                 self.export_wanted.set()
         self._busy = {queue for queue, reading in readings.items() if reading.changes}
-        self._follower.verify(self._busy)
+        self._follower.schedule_gap_check(self._busy)
         try:
-            self._complete_bull(masters, readings, is_blind=is_blind)
+            self._add_bull_details(masters, readings, is_blind=is_blind)
             self._rereader.read(masters, readings)
         except (SturdisError, RefusedError):
             self.export_wanted.set()
@@ -407,25 +407,27 @@ class Recorder:
         finally:
             for queue, reading in readings.items():
                 self._store_block(reading.block)
-                tally = self._census.tallies.setdefault(queue, Tally())
-                tally.note(reading.changes, has_new_ids=not reading.block.is_of_bull)
+                counts = self._census.tallies.setdefault(queue, Tally())
+                counts.note(reading.changes, has_new_ids=not reading.block.is_bull)
 
-    def _complete_bull(
+    def _add_bull_details(
         self, masters: Masters, readings: dict[Queue, Reading], *, is_blind: bool
     ) -> None:
         """Add delayed job IDs and counter resets, for which Bull publishes no events."""
-        bulls = {queue: reading for queue, reading in readings.items() if reading.block.is_of_bull}
-        for queue, last_id in _last_ids(masters, bulls).items():
+        bull_readings = {
+            queue: reading for queue, reading in readings.items() if reading.block.is_bull
+        }
+        for queue, last_id in _last_ids(masters, bull_readings).items():
             if last_id < self._last_ids.get(queue, 0):  # a deletion or rollback
-                bulls[queue].block.gap = "reset"
-                bulls[queue].block.is_blind |= is_blind
+                bull_readings[queue].block.gap = "reset"
+                bull_readings[queue].block.is_blind |= is_blind
                 self.export_wanted.set()
                 self.loss_suspected.set()
             self._last_ids[queue] = last_id
-        readings |= capture.with_delayed_ids(masters, bulls)
+        readings |= capture.with_delayed_ids(masters, bull_readings)
 
-    def _block(self, queue: Queue, cursor: str = "") -> Block:
-        db = self._in_store(queue).db or 0
+    def _new_block(self, queue: Queue, cursor: str = "") -> Block:
+        db = self._to_stored_queue(queue).db or 0
         major = None if queue in self._follower.cursors else BULL
         return Block(queue.prefix, queue.name, db, clock.now_ms(), cursor, cursor, major=major)
 
@@ -437,93 +439,95 @@ class Recorder:
         has_changed = census.has_changed(masters, had_events=had_events)
         if record := self._exported:
             self._exported = None
-            self._follow_exported(record)
-        for snapshot in census.new_queues(masters, self._follower.queues):
-            self._add(masters, snapshot, is_new=True)
+            self._follow_exported_queues(record)
+        for snapshot in census.scan_new_queues(masters, self._follower.queues):
+            self._add_queue(masters, snapshot, is_new=True)
             has_changed = True
         for queue in self._follower.queues:
             census.tallies.setdefault(queue, Tally())
         census.count(masters)
         if census.has_writes:
             follower = self._follower
-            self._polled |= self._rereader.poll(masters, follower.queues, follower.cursors)
-        self._note_evictions()
+            self._polled_blocks |= self._rereader.poll(masters, follower.queues, follower.cursors)
+        self._record_evictions()
         unannounced = self._follower.emptied if census.has_writes else set()
-        self._follower.verify(None if census.has_shrunk else {*self._polled, *unannounced})
+        self._follower.schedule_gap_check(
+            None if census.has_shrunk else {*self._polled_blocks, *unannounced}
+        )
         if has_changed:
-            self._follow_first_jobs(masters)
+            self._recheck_empty_queues(masters)
             if census.was_restored(masters, self._suspect_queues):
                 self.restore_seen.set()
-        self._report_alive()
-        is_counted = any(tally.counted is not None for tally in census.tallies.values())
-        return has_changed or is_counted or bool(self._polled or unannounced)
+        self._send_heartbeat()
+        is_counted = any(counts.counted is not None for counts in census.tallies.values())
+        return has_changed or is_counted or bool(self._polled_blocks or unannounced)
 
-    def _report_alive(self) -> None:
+    def _send_heartbeat(self) -> None:
         """Store a segment periodically while idle, unless reading events is failing."""
         is_due = clock.now_ms() - self._writer.stored_ms >= 1000 * segments.HEARTBEAT_SECONDS
         if is_due and self._failing_since is None:
-            for queue in self._left_out.keys() - self._follower.cursors.keys():
-                self._note_unsubscribed(queue)
+            for queue in self._skipped_queues.keys() - self._follower.cursors.keys():
+                self._record_subscription_gap(queue)
             self._writer.flush()
 
-    def _note_evictions(self) -> None:
+    def _record_evictions(self) -> None:
         for queue in self._follower.queues if self._census.has_evicted else ():
-            block = self._polled.setdefault(queue, self._block(queue))
+            block = self._polled_blocks.setdefault(queue, self._new_block(queue))
             block.evicted_after = self._polled_cursors.get(queue, "")
             self.export_wanted.set()
         self._polled_cursors = dict(self._follower.cursors)
 
-    def _follow_first_jobs(self, masters: Masters) -> None:
+    def _recheck_empty_queues(self, masters: Masters) -> None:
         """Recheck empty queues: until its first job, a BullMQ queue looks like a Bull queue."""
         empty = [queue for queue, last_id in self._last_ids.items() if not last_id]
         for queue, last_id in _last_ids(masters, empty).items():
-            with keyspace.selected(link := masters.link_of(queue), queue.db):
-                snapshots = queues.look(link, [queue]) if last_id else []
+            with keyspace.selected(conn := masters.get_connection(queue), queue.db):
+                snapshots = queues.look(conn, [queue]) if last_id else []
             for snapshot in snapshots:
                 self._last_ids[queue] = snapshot.counter
-                if not snapshot.is_of_bull:
-                    self._add(masters, snapshot, is_new=True)
+                if not snapshot.is_bull:
+                    self._add_queue(masters, snapshot, is_new=True)
 
-    def _follow_exported(self, record: Record) -> None:
-        exported = {self._on_server(state.name): state for state in record.queues}
+    def _follow_exported_queues(self, record: Record) -> None:
+        exported = {self._to_server_queue(state.name): state for state in record.queues}
         for queue, state in exported.items():
             if state.before.last_event and queue not in self._follower.cursors:
                 self._follower.follow(queue, state.before.last_event)
         # Forget deleted queues: some applications create and delete queues all day.
         for queue, cursor in [*self._follower.cursors.items()]:
-            tally = self._census.tallies.get(queue)
-            if not cursor and queue not in exported and tally and not tally.has_events:
+            counts = self._census.tallies.get(queue)
+            if not cursor and queue not in exported and counts and not counts.has_events:
                 self._follower.forget(queue)
                 self._rereader.forget(queue)
                 del self._census.tallies[queue]
-        self._census.forget_other_names()
+        self._census.clear_non_queue_cache()
 
-    def _add(self, masters: Masters, snapshot: QueueSnapshot, *, is_new: bool) -> None:
+    def _add_queue(self, masters: Masters, snapshot: QueueSnapshot, *, is_new: bool) -> None:
         queue = snapshot.queue
-        if snapshot.is_of_bull:
+        if snapshot.is_bull:
             self._follower.subscribe(queue)
             self._last_ids[queue] = snapshot.counter
-            self._note_unsubscribed(queue)
+            self._record_subscription_gap(queue)
             if is_new:
                 self.export_wanted.set()
             return
         if is_new:
             self._follower.follow(queue)
-            block = self._block(queue)
+            block = self._new_block(queue)
             block.major = major_of(snapshot)
             self._store_block(block)
             return
-        with keyspace.selected(link := masters.link_of(queue), queue.db):
-            self._follower.follow(queue, events.extent(link, queue).last)
+        with keyspace.selected(conn := masters.get_connection(queue), queue.db):
+            self._follower.follow(queue, events.extent(conn, queue).last)
 
-    def _note_unsubscribed(self, queue: Queue) -> None:
-        block = self._block(queue)
+    def _record_subscription_gap(self, queue: Queue) -> None:
+        block = self._new_block(queue)
         block.gap, block.is_blind = "unsubscribed", True
         self._store_block(block)
 
 
 def _last_ids(masters: Masters, names: Collection[Queue]) -> dict[Queue, int]:
-    replies = masters.ask({queue: [("GET", queue.key("id"))] for queue in names})
+    replies = masters.execute_per_queue({queue: [("GET", queue.key("id"))] for queue in names})
     return {queue: count(last_id) for queue, (last_id,) in replies.items()}
 
 

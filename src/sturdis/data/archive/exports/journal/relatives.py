@@ -65,7 +65,7 @@ class Relatives(ExitStack):
         super().__init__()
         self._database, self._lock = self.enter_context(spill(SCHEMA, is_shared=True)), Lock()
 
-    def _run(self, query: str, *values: object) -> tuple[bytes, ...]:
+    def _execute(self, query: str, *values: object) -> tuple[bytes, ...]:
         # If the disk is full, keep recording without this index. The exports report the error.
         with self._lock, suppress(sqlite3.Error):
             return tuple(self._database.execute(query, values).fetchone() or ())
@@ -75,9 +75,9 @@ class Relatives(ExitStack):
         """Record a job's parent, children and deduplication ID."""
         if "parentKey" in fields or "deid" in fields:
             names = (to_bytes(fields.get(name, "")) for name in ("parentKey", "deid"))
-            self._run(_NOTE, db, key, *names, clock.now_ms())
+            self._execute(_NOTE, db, key, *names, clock.now_ms())
         for child in children:  # it may end before it is read
-            self._run(_NOTE, db, to_bytes(child), key, None, clock.now_ms())
+            self._execute(_NOTE, db, to_bytes(child), key, None, clock.now_ms())
 
     def load(self, lines: Iterable[bytes], began_ms: int) -> None:
         """Load job relations from an export, and drop jobs that were deleted before it started."""
@@ -87,12 +87,12 @@ class Relatives(ExitStack):
                     job = export_format.decode(content, "the export")
                     if isinstance(job, JobLine):
                         self.note(job.db or 0, queue_of(job).key(to_bytes(job.id)), job.fields, ())
-        self._run("DELETE FROM jobs WHERE time_ms < ?", began_ms)
+        self._execute("DELETE FROM jobs WHERE time_ms < ?", began_ms)
 
-    def of(self, db: int, key: bytes) -> tuple[bytes, ...]:
+    def lookup(self, db: int, key: bytes) -> tuple[bytes, ...]:
         """Return a job's parent key and deduplication id; each is empty if it has none."""
         query = "SELECT parent, coalesce(deduplication, x'') FROM jobs WHERE db = ? AND key = ?"
-        return self._run(query, db, key) or (b"", b"")
+        return self._execute(query, db, key) or (b"", b"")
 
     def read(self, link: Link, readings: Readings, whole: Container[bytes]) -> None:
         """Add each job's status in its parent, and its deduplication key, to the blocks.
@@ -113,11 +113,11 @@ class Relatives(ExitStack):
                     retried.add(event.job)
             for change in reading.changes:
                 job = to_bytes(change.id)
-                parent, name = self.of(block.db, base + job)
+                parent, name = self.lookup(block.db, base + job)
                 if name and (change.added or change.state == "removed"):
                     keys[queue, name] = keys.get((queue, name)) or change.state == "removed"
-                has_news = change.added or job in retried or change.state in ENDS
-                if parent and has_news and parent not in whole:
+                has_changed = change.added or job in retried or change.state in ENDS
+                if parent and has_changed and parent not in whole:
                     parts = _LOOKED_IN.get("failed" if job in retried else change.state, _AWAITED)
                     children.append(_Asked(block, parent, base + job, parts))
         _read_parents(link, children)
@@ -138,13 +138,16 @@ def _read_parents(link: Link, children: Sequence[_Asked]) -> None:
     hashes = dict(zip(parents, replies[len(replies) - len(parents) :], strict=True))
     remaining = iter(replies)
     for child in children:
-        answers = dict(zip(child.parts, remaining, strict=False))
+        lookup_replies = dict(zip(child.parts, remaining, strict=False))
         values = hashes[child.parent]
         # Access to the parent's queue is denied, or the server lacks the memory to reply.
-        if any(isinstance(answer, ErrorReply) for answer in answers.values()):
+        if any(isinstance(reply, ErrorReply) for reply in lookup_replies.values()):
             continue
-        is_awaited, outcomes = answers.get("dependencies") == 1, _texts(answers.items())
-        is_known = is_awaited or outcomes or len(answers) == len(_LOOKUPS)
+        is_awaited, outcomes = (
+            lookup_replies.get("dependencies") == 1,
+            _texts(lookup_replies.items()),
+        )
+        is_known = is_awaited or outcomes or len(lookup_replies) == len(_LOOKUPS)
         if is_known and isinstance(values, tuple) and values[0] is not None:
             fields = _texts(zip(_OF_PARENT, values, strict=True))
             names = (to_text(child.parent), to_text(child.key))
@@ -158,7 +161,7 @@ def _texts(pairs: Iterable[tuple[str, Reply]]) -> dict[str, str]:
 def _read_keys(link: Link, readings: Readings, keys: Mapping[tuple[Queue, bytes], bool]) -> None:
     """Read deduplication keys. `keys` maps each one to whether its job was removed."""
     commands = [
-        (verb, queue.key(b"de:" + name)) for queue, name in keys for verb in ("GET", "PTTL")
+        (command, queue.key(b"de:" + name)) for queue, name in keys for command in ("GET", "PTTL")
     ]
     replies = iter(ask(link, commands))
     for (queue, name), owner, ttl in zip(keys, replies, replies, strict=True):

@@ -40,47 +40,49 @@ class Rereader:
 
     def forget(self, queue: Queue) -> None:
         """Forget a queue that was deleted."""
-        for known in (self._settings, self._active, self._schedulers.due):
-            known.pop(queue, None)
+        for cache in (self._settings, self._active, self._schedulers.due):
+            cache.pop(queue, None)
 
     def read(self, masters: Masters, readings: Readings) -> None:
         """Read all data that the events may have changed, and add it to the blocks."""
         for queue, reading in readings.items():
             active = self._active[queue]
-            if reading.block.gap or reading.block.is_of_bull:
+            if reading.block.gap or reading.block.is_bull:
                 active.clear()
             for change in reading.changes:
                 (active.add if change.state == "active" else active.discard)(change.id)
-        for link, db, group in masters.by_location(readings):
-            with keyspace.selected(link, db):
-                self._read_database(link, group)
+        for conn, db, group in masters.group_by_location(readings):
+            with keyspace.selected(conn, db):
+                self._read_database(conn, group)
 
-    def _read_database(self, link: Link, readings: Readings) -> None:
-        db, read = next(iter(readings.values())).block.db, set()
-        for number, jobs in enumerate(capture.read_jobs(link, readings, self._on_unread)):
+    def _read_database(self, conn: Link, readings: Readings) -> None:
+        db, read_keys = next(iter(readings.values())).block.db, set()
+        for index, jobs in enumerate(capture.read_jobs(conn, readings, self._on_unread)):
             for job in jobs:
-                read.add(job.key)
+                read_keys.add(job.key)
                 self.relatives.note(db, job.key, job.fields, job.parts.get("dependencies", ()))
-            for reading in readings.values() if number else ():
-                reading.store_contents(self._store)
-        self.relatives.read(link, readings, read)
-        self._schedulers.read(link, readings, {})
+            for reading in readings.values() if index else ():
+                reading.flush_contents(self._store)
+        self.relatives.read(conn, readings, read_keys)
+        self._schedulers.read(conn, readings, {})
 
     def poll(
         self, masters: Masters, names: Collection[Queue], cursors: Mapping[Queue, str]
     ) -> dict[Queue, Block]:
         """Store removed schedulers and new parents. Return the blocks of changed settings."""
-        probes = {queue: self._probes(queue, is_bull=queue not in cursors) for queue in names}
+        probes = {
+            queue: self._build_poll_commands(queue, is_bull=queue not in cursors) for queue in names
+        }
         changed, parents = {}, {}
         commands = {queue: [*probes[queue].values()] for queue in names}
-        for queue, replies in masters.ask(commands).items():
-            reply_of = dict(zip(probes[queue], replies, strict=True))
-            settings = to_fields(reply_of.get("meta"))
+        for queue, replies in masters.execute_per_queue(commands).items():
+            replies_by_key = dict(zip(probes[queue], replies, strict=True))
+            settings = to_fields(replies_by_key.get("meta"))
             if settings != self._settings.get(queue, {}):
                 self._settings[queue], changed[queue] = settings, self._new_block(queue)
                 changed[queue].settings = settings or None
-            self._compare_schedulers(masters, queue, reply_of["repeat"])
-            if jobs := self._new_parents(queue, reply_of.get("waiting-children")):
+            self._compare_schedulers(masters, queue, replies_by_key["repeat"])
+            if jobs := self._find_new_parents(queue, replies_by_key.get("waiting-children")):
                 # An id between the last event and the next one.
                 moves = [Event(f"{cursors[queue]}-1", "waiting-children", job, {}) for job in jobs]
                 parents[queue] = Reading(self._new_block(queue), moves)
@@ -89,7 +91,7 @@ class Rereader:
             self._store(reading.block)
         return changed
 
-    def _probes(self, queue: Queue, *, is_bull: bool) -> dict[str, Command]:
+    def _build_poll_commands(self, queue: Queue, *, is_bull: bool) -> dict[str, Command]:
         probes: dict[str, Command] = {"repeat": ("ZCARD", queue.key("repeat"))}
         if not is_bull:
             probes["meta"] = ("HGETALL", queue.key("meta"))
@@ -98,7 +100,7 @@ class Rereader:
                 probes["waiting-children"] = ("ZMSCORE", queue.key("waiting-children"), *active)
         return probes
 
-    def _new_parents(self, queue: Queue, scores: Reply) -> list[bytes]:
+    def _find_new_parents(self, queue: Queue, scores: Reply) -> list[bytes]:
         pairs = zip(self._active[queue], array(scores), strict=False)
         return [to_bytes(job) for job, score in pairs if score is not None]
 
@@ -106,8 +108,8 @@ class Rereader:
         if number == len(self._schedulers.due.setdefault(queue, {})):
             return
         reading = Reading(self._new_block(queue))
-        with keyspace.selected(link := masters.link_of(queue), queue.db):
-            missing = self._schedulers.missing(link, queue)
-            self._schedulers.read(link, {queue: reading}, {queue: missing})
+        with keyspace.selected(conn := masters.get_connection(queue), queue.db):
+            missing = self._schedulers.find_missing(conn, queue)
+            self._schedulers.read(conn, {queue: reading}, {queue: missing})
         if missing:
             self._store(reading.block)

@@ -29,14 +29,14 @@ class Schedulers:
         self._vanished: dict[tuple[Queue, bytes], int] = {}
         """Schedulers that disappeared for an unknown reason, which a later event may explain."""
 
-    def missing(self, link: Link, queue: Queue) -> set[bytes]:
+    def find_missing(self, link: Link, queue: Queue) -> set[bytes]:
         """Return the tracked schedulers that no longer exist in the queue."""
-        (words,) = reader.read_keys(link, "zset", [queue.key(b"repeat")])
-        pairs = zip(words[::2], words[1::2], strict=True)
-        listed = {to_bytes(name): _due(score) for name, score in pairs}
+        (values,) = reader.read_keys(link, "zset", [queue.key(b"repeat")])
+        pairs = zip(values[::2], values[1::2], strict=True)
+        due_times = {to_bytes(name): _due(score) for name, score in pairs}
         # Keep the previous due time until `read` has checked the corresponding job.
-        self.due[queue] = listed | self.due.get(queue, {})
-        return self.due[queue].keys() - listed
+        self.due[queue] = due_times | self.due.get(queue, {})
+        return self.due[queue].keys() - due_times
 
     def read(
         self, link: Link, readings: Readings, missing: Mapping[Queue, Collection[bytes]]
@@ -48,7 +48,7 @@ class Schedulers:
             for change in reading.changes:
                 if change.id.startswith("repeat:"):
                     changed[queue, _scheduler_of(change)][to_bytes(change.id)] = change.state
-        jobs = {key: [*{*states, *self._next_jobs(*key)}] for key, states in changed.items()}
+        jobs = {key: [*{*states, *self._get_next_job_ids(*key)}] for key, states in changed.items()}
         replies = ask_each(link, (_reads(*key, ids) for key, ids in jobs.items()))
         for (queue, name), (*exist, template, score) in zip(jobs, replies, strict=True):
             block, due_times = readings[queue].block, self.due.setdefault(queue, {})
@@ -60,7 +60,7 @@ class Schedulers:
             else:
                 # A normal removal also deletes the scheduler's hash, and emits an event if it
                 # deletes the job. A flush, obliterate or eviction does not follow this pattern.
-                has_ended = _has_ended(changed[queue, name], self._next_jobs(queue, name))
+                has_ended = _has_ended(changed[queue, name], self._get_next_job_ids(queue, name))
                 due = due_times.pop(name, None) or self._vanished.pop((queue, name), None)
                 if not due:
                     continue
@@ -68,10 +68,15 @@ class Schedulers:
                     self._vanished[queue, name] = due
                     continue
                 block.unscheduled.append(to_text(name))
-            kept = {*compress(jobs[queue, name], exist), *self._next_jobs(queue, name)}
-            block.superseded += (to_text(job) for job in jobs[queue, name] if job not in kept)
+            current_jobs = {
+                *compress(jobs[queue, name], exist),
+                *self._get_next_job_ids(queue, name),
+            }
+            block.superseded += (
+                to_text(job) for job in jobs[queue, name] if job not in current_jobs
+            )
 
-    def _next_jobs(self, queue: Queue, name: bytes) -> Iterable[bytes]:
+    def _get_next_job_ids(self, queue: Queue, name: bytes) -> Iterable[bytes]:
         due = self.due.get(queue, {}).get(name) or self._vanished.get((queue, name))
         return layout.next_job_ids(name, due) if due else ()
 

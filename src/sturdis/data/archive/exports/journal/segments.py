@@ -115,7 +115,7 @@ class Block(Struct, omit_defaults=True, gc=False):
         return Queue(self.prefix, self.queue, self.db or None)
 
     @property
-    def is_of_bull(self) -> bool:
+    def is_bull(self) -> bool:
         """Whether this is a Bull queue."""
         return self.major == BULL
 
@@ -189,14 +189,14 @@ def read(store: Store, names: Sequence[str]) -> Iterator[Segment]:
         return b"".join(store.read(name))
 
     pool = ThreadPoolExecutor(AT_ONCE)
-    ahead: deque[tuple[str, Future[bytes]]] = deque()
+    pending: deque[tuple[str, Future[bytes]]] = deque()
     try:
         for name in names:
-            ahead.append((name, pool.submit(download, name)))
-            if len(ahead) > AT_ONCE:
-                yield _parse(*ahead.popleft())
-        while ahead:
-            yield _parse(*ahead.popleft())
+            pending.append((name, pool.submit(download, name)))
+            if len(pending) > AT_ONCE:
+                yield _parse(*pending.popleft())
+        while pending:
+            yield _parse(*pending.popleft())
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 

@@ -60,7 +60,7 @@ class Uploader:
         self._thread = Thread(target=self._run, name="journal uploader", daemon=True)
         self._thread.start()
 
-    def stamp(self, earliest_ms: int = 0) -> int:
+    def next_timestamp(self, earliest_ms: int = 0) -> int:
         """Return a timestamp that sorts after all existing segments and before the next one."""
         with self._changed:
             self._last_ms = max(clock.now_ms(), self._last_ms + 1, earliest_ms)
@@ -103,9 +103,9 @@ class Uploader:
                 self._changed.wait_for(lambda: self._requested > self._stored or self._is_closing)
                 lines, ticket, is_last = self._lines, self._requested, self._is_closing
                 self._lines, self._size, self._is_urgent = [], 0, False
-                name = segments.name_of(self.stamp(), self._writer)
+                name = segments.name_of(self.next_timestamp(), self._writer)
                 self._changed.notify_all()
-            began = time.monotonic()
+            started_at = time.monotonic()
             if not self._write(name, Header(previous=previous, is_last=is_last), lines):
                 return
             previous = name
@@ -113,13 +113,15 @@ class Uploader:
             with self._changed:
                 self._stored, self.stored_ms = ticket, clock.now_ms()
                 self._changed.notify_all()
-                self._changed.wait_for(self._is_due, began + SEGMENT_SECONDS - time.monotonic())
+                self._changed.wait_for(
+                    self._is_due, started_at + SEGMENT_SECONDS - time.monotonic()
+                )
 
     def _is_due(self) -> bool:
         return self._is_urgent or self._is_closing or self._size >= MAX_BUFFER_BYTES
 
     def _write(self, name: str, header: Header, lines: list[bytes]) -> bool:
-        began = time.monotonic()
+        started_at = time.monotonic()
         while True:
             try:
                 segments.write(self.store, name, header, lines)
@@ -135,5 +137,5 @@ class Uploader:
                         return False
         if self.is_failing:
             self.is_failing = False
-            self._notify(notices.Recovered(time.monotonic() - began))
+            self._notify(notices.Recovered(time.monotonic() - started_at))
         return True

@@ -55,8 +55,10 @@ def since_intact_export(
             raise
         with suppress(ArchiveError):  # the marker is for `status`; the store may be read-only
             store.create(object_name(newest.time_ms, DAMAGED), b"")
-        earlier = [time_ms for time_ms in storage.listing(store).times if time_ms < newest.time_ms]
-        for record in islice(storage.newest_first(store, earlier), MAX_DAMAGED):
+        older_times = [
+            time_ms for time_ms in storage.listing(store).times if time_ms < newest.time_ms
+        ]
+        for record in islice(storage.newest_first(store, older_times), MAX_DAMAGED):
             with suppress_codes("archive.damaged"):
                 return compare(record)
         raise
@@ -90,13 +92,13 @@ def until_export(
     def compare(unchanged: Collection[Queue]) -> Findings:
         with _opened(base, later.only_db, server, later.counters.run_ids) as table:
             for name in unchanged:
-                table.entry(name).is_unchanged = True
-            if table.changed:
+                table.get_entry(name).is_unchanged = True
+            if table.changed_entries:
                 table.load(storage.lines(store, base, checkpoint))
             for segment in folded(segments.read(store, names)):
                 checkpoint()
                 table.replay(segment, is_early=segment.time_ms < later.time_ms)
-            changed = table.changed
+            changed = table.changed_entries
             for name in changed.keys() - {*followed}:
                 _catch_up(table, changed[name], server, later.queues.get(name))
             lost_again.adopt(store, table, later.queues)
@@ -151,19 +153,19 @@ def _await_archiver(store: Store, table: JobTable, server: Paired) -> tuple[bool
         and _await_journal(store, table, lambda: _has_caught_up(table, server, states))
     )
 
-    def lags() -> Iterator[Lag]:
+    def iter_lags() -> Iterator[Lag]:
         for name, state in states.items():
-            if behind := lag.of_journal(table.entries[name], table.base, state, compared_ms):
-                yield behind
+            if queue_lag := lag.of_journal(table.entries[name], table.base, state, compared_ms):
+                yield queue_lag
 
     if is_running:  # only briefly, since Bull's counter may have risen without a message
         _await_journal(
             store,
             table,
-            lambda: all(behind.cause != "unread" for behind in lags()),
+            lambda: all(queue_lag.cause != "unread" for queue_lag in iter_lags()),
             BULL_LAG_SECONDS,
         )
-    return is_running, Coverage(compared_ms, {*table.entries}, [*lags()])
+    return is_running, Coverage(compared_ms, {*table.entries}, [*iter_lags()])
 
 
 def _see_now(
@@ -176,7 +178,7 @@ def _see_now(
         if not entry.is_bull:
             _catch_up(table, entry, server, states.get(name))
     lost_again.adopt(store, table, states)
-    lags = {behind.queue: behind for behind in coverage.lags}
+    lags = {queue_lag.queue: queue_lag for queue_lag in coverage.lags}
     evictions = live.counters(server.masters).evictions_since(table.base.counters)
     for name, entry in table.entries.items():
         entry.has_evictions = bool(evictions)
@@ -196,10 +198,12 @@ def _see_now(
 def _await_bull(store: Store, table: JobTable, *, is_running: bool) -> Collection[Queue]:
     """Wait for late events of missing Bull jobs. Return the queues the change log covers."""
     seen_at = time.monotonic()
-    stored = len(table.segments)
+    segment_count = len(table.segments)
 
     def has_bull_caught_up() -> bool:
-        is_later = len(table.segments) > stored and time.monotonic() > seen_at + BULL_LAG_SECONDS
+        is_later = (
+            len(table.segments) > segment_count and time.monotonic() > seen_at + BULL_LAG_SECONDS
+        )
         is_current = is_later and table.lag_ms < 1000 * BULL_LAG_SECONDS
         return is_current or not _lacks_bull_jobs(table)
 
@@ -207,7 +211,7 @@ def _await_bull(store: Store, table: JobTable, *, is_running: bool) -> Collectio
         return table.entries.keys()
     for entry in table.entries.values():
         if entry.is_bull:
-            table.note_gap(entry, "unsubscribed", clock.now_ms())
+            table.record_gap(entry, "unsubscribed", clock.now_ms())
     return ()
 
 
@@ -217,8 +221,8 @@ def _replay_new(store: Store, table: JobTable, *, only_bull: bool = False) -> li
     new = [name for name in names if name not in table.segments]
     for segment in folded(segments.read(store, new)):
         if only_bull:
-            bulls = {name for name, entry in table.entries.items() if entry.is_bull}
-            blocks = [block for block in segment.blocks if block.name in bulls]
+            bull_queues = {name for name, entry in table.entries.items() if entry.is_bull}
+            blocks = [block for block in segment.blocks if block.name in bull_queues]
             table.replay(replace(segment, blocks=blocks), is_early=False)
         else:
             table.replay(segment)
@@ -228,13 +232,13 @@ def _replay_new(store: Store, table: JobTable, *, only_bull: bool = False) -> li
 def _await_journal(
     store: Store,
     table: JobTable,
-    is_enough: Callable[[], bool],
+    is_done: Callable[[], bool],
     grace: float = GRACE_SECONDS,
     *,
     only_bull: bool = False,
 ) -> bool:
     deadline = time.monotonic() + table.base.journal_ms / 1000 + grace
-    while not is_enough():
+    while not is_done():
         if time.monotonic() > deadline:
             return False
         clock.sleep(POLL_SECONDS)
@@ -262,7 +266,7 @@ def is_unchanged(state: QueueState, later: LaterState) -> bool:
 
 def _catch_up(table: JobTable, entry: QueueEntry, server: Paired, now: QueueState | None) -> None:
     if entry.is_bull:
-        table.note_gap(entry, "unsubscribed", clock.now_ms())
+        table.record_gap(entry, "unsubscribed", clock.now_ms())
         return
     with server.select(entry.name) as (link, queue):
         evidence.catch_up(table, entry, link, queue, now.progress if now else Progress())
@@ -272,7 +276,7 @@ def _states(table: JobTable, server: Paired) -> dict[Queue, QueueState]:
     states = {}
     for name in table.entries:
         with server.select(name) as (link, queue):
-            for state in live.states(link, [queue], server.masters.name_of(queue)).values():
+            for state in live.states(link, [queue], server.masters.get_master_name(queue)).values():
                 states[name] = replace(state, db=name.db or 0)
     return states
 
@@ -295,4 +299,4 @@ def _has_caught_up(table: JobTable, server: Paired, states: Mapping[Queue, Queue
 
 
 def _lacks_bull_jobs(table: JobTable) -> bool:
-    return any(table.has_absent(entry) for entry in table.entries.values() if entry.is_bull)
+    return any(table.has_missing_jobs(entry) for entry in table.entries.values() if entry.is_bull)

@@ -99,7 +99,7 @@ class _Causes:
     newest_silent: int = 0
     """The serial number of the newest job that vanished without an event."""
 
-    def of(self, cause: Cause) -> MissingJobs:
+    def get_group(self, cause: Cause) -> MissingJobs:
         """Return the group of a cause, without creating it."""
         return self.groups.get(cause, MissingJobs())
 
@@ -128,7 +128,7 @@ def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) 
             causes.finished_gone += 1
             _add_finished(causes, table, row, entry)
             continue
-        job = table.job(entry, row.serial)
+        job = table.get_job(entry, row.serial)
 
         cause, may_have_run = _cause_of_unfinished(row, job, entry, server.now_ms)
         group = causes.groups[cause]
@@ -161,7 +161,7 @@ def _deletions_of_emptied_queue(
     previous_step = -1
     condition = f"NOT is_removed AND state NOT IN {OVER} AND step BETWEEN ? AND ? GROUP BY state"
     for gap in entry.gaps:
-        if not gap.took_jobs:
+        if not gap.is_data_loss:
             continue
         counts = table.select(entry, "state, count(*)", condition, previous_step, gap.step)
         # The server's count includes retries in all queues, so only trust it for temporary queues.
@@ -187,7 +187,7 @@ def _add_finished(causes: _Causes, table: JobTable, row: _Row, entry: QueueEntry
     job = None
     if row.step:
         # A job that completed after the export is never restored.
-        job = None if row.state == "completed" else table.job(entry, row.serial)
+        job = None if row.state == "completed" else table.get_job(entry, row.serial)
         if job is None:
             return
     cause = _cause_of_finished(row, job, entry)
@@ -332,14 +332,14 @@ def _is_restored(row: _Row, entry: QueueEntry) -> bool:
     if not row.mark:
         return False
     # The job was restored and is gone again, which is fine if it could have run unobserved.
-    return entry.is_bull or any(gap.is_blind for gap in entry.gaps if not gap.took_jobs)
+    return entry.is_bull or any(gap.is_blind for gap in entry.gaps if not gap.is_data_loss)
 
 
 def _kinds_of_causes(
     table: JobTable, entry: QueueEntry, server: ServerEvidence, causes: _Causes
 ) -> dict[Cause, Kind]:
     """Map each cause to a kind of deletion. After a drain, jobs due in a gap count as lost."""
-    unseen = causes.of("unseen")
+    unseen = causes.get_group("unseen")
     due_in_gap = Counter(unseen.doubts.values())["may_have_run"]
     kinds: dict[Cause, Kind] = {
         "reset": server.reset,
@@ -359,7 +359,7 @@ def _kinds_of_causes(
             kinds["reset"] = "eviction"
 
     # Bull's `empty` leaves the hashes of delayed jobs behind.
-    if entry.is_bull and causes.of("unplaced").lost:
+    if entry.is_bull and causes.get_group("unplaced").lost:
         kinds["silent"] = "drain"
 
     # A drain also removes the jobs that were due during a gap, unless they had already run.
@@ -390,7 +390,7 @@ def _kind_of_silent(
     table: JobTable, entry: QueueEntry, server: ServerEvidence, causes: _Causes, due_in_gap: int
 ) -> Kind:
     """Return what deleted the jobs that vanished without an event."""
-    silent = causes.of("silent")
+    silent = causes.get_group("silent")
     jobs = silent.lost
 
     # Every run writes events. If there were too few, the jobs of a gap cannot all have run.
@@ -434,17 +434,17 @@ def _may_have_left_one_by_one(silent: MissingJobs, server: ServerEvidence) -> bo
     return silent.lost - silent.delayed <= server.removals
 
 
-def _has_fewer_events(entry: QueueEntry, now: Progress | None, gone: int) -> bool:
+def _has_fewer_events(entry: QueueEntry, progress: Progress | None, missing_count: int) -> bool:
     """Return whether more jobs vanished in a gap than there were events since the export."""
-    if not entry.gaps or entry.exported is None or now is None:
+    if not entry.gaps or entry.exported is None or progress is None:
         return False
     # A deletion or rollback resets the event counter.
-    if any(gap.took_jobs for gap in entry.gaps):
+    if any(gap.is_data_loss for gap in entry.gaps):
         return False
     events_before = entry.exported.before.events_added
-    if events_before is None or now.events_added is None:
+    if events_before is None or progress.events_added is None:
         return False
-    return gone > now.events_added - events_before
+    return missing_count > progress.events_added - events_before
 
 
 def _group_by_kind(

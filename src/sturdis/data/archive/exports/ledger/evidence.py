@@ -55,7 +55,7 @@ def catch_up(table: JobTable, entry: QueueEntry, link: Link, queue: Queue, now: 
         gap = _gap(entry, link, queue, now)
         # The first events of a new queue look like a reset, but none is missing.
         if cursor or gap != "reset":
-            table.note_gap(entry, gap, clock.now_ms())
+            table.record_gap(entry, gap, clock.now_ms())
         # The stream has nothing after the cursor.
         if not now.last_event or (gap == "rollback" and order(now.last_event) < order(cursor)):
             entry.cursor = now.last_event
@@ -68,7 +68,7 @@ def catch_up(table: JobTable, entry: QueueEntry, link: Link, queue: Queue, now: 
         block.cursor = page[-1].id
         table.apply(Reading(block, page).block)
     if first and not events.holds(link, queue, first):  # it was trimmed while it was read
-        table.note_gap(entry, "trimmed", clock.now_ms())
+        table.record_gap(entry, "trimmed", clock.now_ms())
     entry.cursor = max(entry.cursor, now.last_event, key=order)
 
 
@@ -79,7 +79,7 @@ def _gap(entry: QueueEntry, link: Link, queue: Queue, now: Progress) -> str:
     if order(now.first_event) > order(entry.cursor):
         return "reset" if now.is_untrimmed else "trimmed"
     # `now` may end before the cursor only because it is old, so the stream is read again.
-    is_rollback = events.extent(link, queue).break_after(entry.cursor) == "rollback"
+    is_rollback = events.extent(link, queue).classify_gap(entry.cursor) == "rollback"
     return "rollback" if is_rollback else "trimmed"
 
 
@@ -95,9 +95,11 @@ def note_counters(
 
     # The change log already recorded the gap, but for Bull it cannot distinguish a deletion from a
     # rollback.
-    if any(gap.took_jobs for gap in entry.gaps):
+    if any(gap.is_data_loss for gap in entry.gaps):
         if entry.is_bull:
-            entry.gaps = [gap._replace(kind=kind) if gap.took_jobs else gap for gap in entry.gaps]
+            entry.gaps = [
+                gap._replace(kind=kind) if gap.is_data_loss else gap for gap in entry.gaps
+            ]
         return
     # The events continue without a gap, so only the counter itself can have been evicted.
     if entry.has_evictions and entry.cursor and not entry.gaps:
@@ -105,7 +107,7 @@ def note_counters(
 
     if _was_set_back(table, entry, now):
         is_blind = not is_followed or any(gap.is_blind for gap in entry.gaps)
-        table.note_gap(entry, kind, clock.now_ms(), is_blind=is_blind)
+        table.record_gap(entry, kind, clock.now_ms(), is_blind=is_blind)
 
 
 def _was_set_back(table: JobTable, entry: QueueEntry, now: Progress | None) -> bool:
@@ -132,13 +134,17 @@ def note_wipe(table: JobTable, entries: Sequence[QueueEntry], followed: Collecti
     if not any(entry.cursor and not entry.was_reset for entry in entries):
         for entry in entries:
             if _is_untouched_since_restore(entry):
-                table.note_gap(entry, "reset", clock.now_ms(), is_blind=entry.name not in followed)
+                table.record_gap(
+                    entry, "reset", clock.now_ms(), is_blind=entry.name not in followed
+                )
 
     # Bull's jobs can run without leaving a trace, so another queue must confirm the flush.
     if any(entry.was_reset for entry in entries):
         for entry in entries:
             if entry.is_bull and not entry.was_reset:
-                table.note_gap(entry, "reset", clock.now_ms(), is_blind=entry.name not in followed)
+                table.record_gap(
+                    entry, "reset", clock.now_ms(), is_blind=entry.name not in followed
+                )
 
 
 def _is_untouched_since_restore(entry: QueueEntry) -> bool:
@@ -165,7 +171,7 @@ def see_export(
         if isinstance(line, JobLine) and (entry := names.get(queue_of(line))):
             job = to_bytes(line.id)
             timestamp = to_bytes(line.fields["timestamp"])
-            table.see(entry, job, timestamp, is_placed=line.state != ORPHANED)
+            table.mark_present(entry, job, timestamp, is_placed=line.state != ORPHANED)
 
 
 def see_server(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> QueueState | None:
@@ -193,11 +199,11 @@ def see_server(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> 
     _apply_new_events(table, entry, link, queue)
 
     # If there are more job hashes than list and set entries, some jobs are orphaned.
-    (hashes,) = table.select(entry, "count(*)", f"{_OPEN} AND presence = 'present'").fetchone()
-    in_states = unfinished(state.counts) if state else 0
+    (hash_count,) = table.select(entry, "count(*)", f"{_OPEN} AND presence = 'present'").fetchone()
+    listed_count = unfinished(state.counts) if state else 0
     # A drain can drop a scheduler's job from the list and leave a deleted job's ID in its place.
-    may_hide_one = any(entry.present_schedulers) and table.has_absent(entry)
-    if may_hide_one or hashes - finished > in_states:
+    may_hide_orphan = any(entry.present_schedulers) and table.has_missing_jobs(entry)
+    if may_hide_orphan or hash_count - finished > listed_count:
         _find_orphans(table, entry, link, queue)
     _see_schedulers(entry, link, queue)
     return state
@@ -237,7 +243,7 @@ def _see_hashes(
         for (job, _timestamp), reply in zip(candidates, ask(link, commands), strict=True):
             match reply:
                 case (bytes(timestamp), finished_on):
-                    table.see(entry, job, timestamp)
+                    table.mark_present(entry, job, timestamp)
                     if entry.is_bull and finished_on is not None:
                         finished += 1
     return finished
@@ -282,4 +288,6 @@ def see_marks(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> N
     for name, value in fields.items():
         if value == b"replaced" and (job := marked_job(name)):
             marks[job] = "replaced"
-    table.see_marks(entry, {(job, b"%d" % time): mark for (job, time), mark in marks.items()})
+    table.set_restore_markers(
+        entry, {(job, b"%d" % time): mark for (job, time), mark in marks.items()}
+    )

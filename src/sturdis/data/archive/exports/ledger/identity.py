@@ -45,7 +45,7 @@ def is_new_job(entry: QueueEntry, change: Change, owner: IdOwner) -> bool:
     if change.fields and owner.timestamp:
         return to_bytes(change.fields["timestamp"]) != owner.timestamp
     if entry.is_bull:  # Bull also publishes promoted and retried jobs as added
-        return any(gap.took_jobs and gap.step > owner.step for gap in entry.gaps)
+        return any(gap.is_data_loss and gap.step > owner.step for gap in entry.gaps)
     last = owner.event
     if owner.is_exported and entry.exported:  # it may have been added while the export ran
         last = max(last, entry.exported.progress.last_event, key=order)

@@ -96,8 +96,8 @@ class JobTable:
         self, database: sqlite3.Connection, base: Record, only_db: int | None = None
     ) -> None:
         self._only_db = only_db
-        self._run = database.execute
-        self._run_many = database.executemany
+        self._execute = database.execute
+        self._execute_many = database.executemany
         self.base = base
         self.entries: dict[Queue, QueueEntry] = {}
         self.file = f"{base.time_ms:x}"
@@ -106,26 +106,26 @@ class JobTable:
         self.restart: identity.Restart | None = None
         """Set before a replay if the server process has changed since the export."""
         self.segments: set[str] = set()
-        for state in (state for state in base.queues if self._covers(state.name)):
-            entry = self.entry(state.name)
+        for state in (state for state in base.queues if self._is_in_scope(state.name)):
+            entry = self.get_entry(state.name)
             entry.exported = state
             entry.cursor = state.before.last_event
             entry.newest_id = state.before.last_id
-        self._with_open_loss = {
+        self._unrestored_queues = {
             name for loss in base.losses for name in loss.queues if name not in loss.back
         }
         self.lag_ms = 0
         """How long the oldest Bull change in the last segment waited to be stored."""
 
     @property
-    def changed(self) -> dict[Queue, QueueEntry]:
+    def changed_entries(self) -> dict[Queue, QueueEntry]:
         """The entries that have jobs in the table."""
         return {name: entry for name, entry in self.entries.items() if not entry.is_unchanged}
 
-    def _covers(self, name: Queue) -> bool:
+    def _is_in_scope(self, name: Queue) -> bool:
         return self._only_db in (None, name.db or 0)
 
-    def entry(self, name: Queue) -> QueueEntry:
+    def get_entry(self, name: Queue) -> QueueEntry:
         """Return a queue's entry, creating it if needed."""
         if name not in self.entries:
             self.entries[name] = QueueEntry(len(self.entries), name)
@@ -136,11 +136,11 @@ class JobTable:
         for line, content in lines:
             name = queue_of(line)
             self.file = line.file
-            if not self._covers(name) or (entry := self.entry(name)).is_unchanged:
+            if not self._is_in_scope(name) or (entry := self.get_entry(name)).is_unchanged:
                 continue
             if isinstance(line, JobLine):
                 job = to_bytes(line.id)
-                self._run(
+                self._execute(
                     "INSERT INTO jobs (queue, id, timestamp, line, scheduler, is_parent, state,"
                     " event, is_exported, rank) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
                     (
@@ -157,12 +157,14 @@ class JobTable:
                 entry.is_paused = line.is_paused
             # A deduplication key without an expiry is restored along with its job.
             elif not isinstance(line, KeyLine) or line.expires or not line.key.startswith("de:"):
-                self._put_other(entry, line, content)
+                self._store_metadata_line(entry, line, content)
 
-    def _put_other(self, entry: QueueEntry, line: QueuePart, content: bytes = b"") -> None:
+    def _store_metadata_line(
+        self, entry: QueueEntry, line: QueuePart, content: bytes = b""
+    ) -> None:
         name = to_bytes(getattr(line, "id", "") or getattr(line, "key", ""))
         row = (entry.number, line.kind, name, content or export_format.encode(line))
-        self._run("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?)", row)
+        self._execute("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?)", row)
 
     def replay(self, segment: Segment, *, is_early: bool = True) -> None:
         """Apply a segment of the journal."""
@@ -174,17 +176,17 @@ class JobTable:
         if not is_linked:  # for BullMQ, the cursors show what is missing
             for entry in self.entries.values():
                 if entry.is_bull:
-                    self.note_gap(entry, "unsubscribed", segment.time_ms)
+                    self.record_gap(entry, "unsubscribed", segment.time_ms)
         self.lag_ms = 0
-        for block in (block for block in segment.blocks if self._covers(block.name)):
+        for block in (block for block in segment.blocks if self._is_in_scope(block.name)):
             # The export supersedes this block. Applying it could count a restart twice.
-            if block.time_ms < self.base.time_ms and not block.is_of_bull:
+            if block.time_ms < self.base.time_ms and not block.is_bull:
                 continue
             self.apply(block, is_early=is_early)
-            if block.changes and block.is_of_bull:
+            if block.changes and block.is_bull:
                 self.lag_ms = max(self.lag_ms, segment.time_ms - order(block.changes[0].event)[0])
 
-    def note_gap(
+    def record_gap(
         self, entry: QueueEntry, kind: str, time_ms: int, *, is_blind: bool = True, pace: int = 0
     ) -> None:
         """Record that events are missing at this point; see `Gap`."""
@@ -193,65 +195,67 @@ class JobTable:
 
     def apply(self, block: Block, *, is_early: bool = True) -> None:
         """Apply a block of changes to a queue, ignoring changes that were already applied."""
-        entry = self.entry(block.name)
+        entry = self.get_entry(block.name)
         if entry.is_unchanged:
             if block.gap or order(block.cursor) > order(entry.cursor):
                 raise NotUnchangedError
             return
-        entry.note_settings(block)
-        repeated = entry.repeated_in(block)
+        entry.apply_settings(block)
+        repeated = entry.find_duplicate_events(block)
         # The block does not continue where the last one ended.
         if order(block.after) > order(entry.cursor):
-            self.note_gap(entry, "trimmed", block.time_ms)
+            self.record_gap(entry, "trimmed", block.time_ms)
         if block.gap:
             pace = entry.pace if block.was_busy else 0
-            self.note_gap(entry, block.gap, block.time_ms, is_blind=block.is_blind, pace=pace)
-        if block.gap or block.is_of_bull or order(block.cursor) > order(entry.cursor):
-            entry.note_read(block)
+            self.record_gap(entry, block.gap, block.time_ms, is_blind=block.is_blind, pace=pace)
+        if block.gap or block.is_bull or order(block.cursor) > order(entry.cursor):
+            entry.record_activity(block)
             entry.cursor = block.cursor
             entry.cleaned += block.cleaned
-        for change in self._without_passed(entry, block.changes):
+        for change in self._drop_short_lived_jobs(entry, block.changes):
             if change.event not in repeated or self._has_row(entry, change):
-                self._change(entry, change, is_early=is_early)
+                self._apply_change(entry, change, is_early=is_early)
         entry.late_ms = unread.late_ms(block, self.base.journal_ms) or entry.late_ms
-        self._apply_reads(entry, block)
+        self._apply_block_metadata(entry, block)
 
-    def _without_passed(self, entry: QueueEntry, changes: Sequence[Change]) -> Sequence[Change]:
+    def _drop_short_lived_jobs(
+        self, entry: QueueEntry, changes: Sequence[Change]
+    ) -> Sequence[Change]:
         """Count and filter out jobs that were added and completed within a single read."""
-        passed = {change.id for change in changes if _has_passed(change)}
-        passed.difference_update(change.id for change in changes if not _has_passed(change))
-        ids = ", ".join(f"x'{to_bytes(job).hex()}'" for job in passed)
-        with_rows = self.select(entry, "id", f"id IN ({ids})") if passed else ()
-        passed.difference_update(to_text(job) for (job,) in with_rows)
-        entry.passed += len(passed)
-        return [change for change in changes if change.id not in passed]
+        short_lived = {change.id for change in changes if _has_passed(change)}
+        short_lived.difference_update(change.id for change in changes if not _has_passed(change))
+        ids = ", ".join(f"x'{to_bytes(job).hex()}'" for job in short_lived)
+        existing_rows = self.select(entry, "id", f"id IN ({ids})") if short_lived else ()
+        short_lived.difference_update(to_text(job) for (job,) in existing_rows)
+        entry.passed += len(short_lived)
+        return [change for change in changes if change.id not in short_lived]
 
     def _has_row(self, entry: QueueEntry, change: Change) -> bool:
-        return bool(self._run(_CURRENT, (entry.number, to_bytes(change.id))).fetchone())
+        return bool(self._execute(_CURRENT, (entry.number, to_bytes(change.id))).fetchone())
 
-    def _apply_reads(self, entry: QueueEntry, block: Block) -> None:
+    def _apply_block_metadata(self, entry: QueueEntry, block: Block) -> None:
         """Apply a block's job order, child statuses, deduplication keys and schedulers."""
-        common = self._line_fields(entry)
+        line_fields = self._build_line_fields(entry)
         self.step += len(block.front)
         ranked = enumerate(map(to_bytes, block.front), start=-self.step)
         query = "UPDATE jobs SET rank = ? WHERE queue = ? AND id = ? AND NOT is_displaced"
-        self._run_many(query, [(rank, entry.number, job) for rank, job in ranked])
+        self._execute_many(query, [(rank, entry.number, job) for rank, job in ranked])
         for child in block.children:
             row = (block.db, to_bytes(child.parent), to_bytes(child.key), formats.encode(child))
-            self._run("INSERT OR REPLACE INTO children VALUES (?, ?, ?, ?)", row)
+            self._execute("INSERT OR REPLACE INTO children VALUES (?, ?, ?, ?)", row)
         for name, (owner, expires) in block.keys.items():
             query = "DELETE FROM others WHERE queue = ? AND kind = 'key' AND name = ?"
-            self._run(query, (entry.number, to_bytes(f"de:{name}")))
+            self._execute(query, (entry.number, to_bytes(f"de:{name}")))
             if expires:
                 key = KeyLine(
-                    kind="key", key=f"de:{name}", values=[owner], expires=expires, **common
+                    kind="key", key=f"de:{name}", values=[owner], expires=expires, **line_fields
                 )
-                self._put_other(entry, key)
+                self._store_metadata_line(entry, key)
         for scheduler in block.schedulers:
             entry.unscheduled.discard(scheduler.id)
             if "name" in scheduler.fields or not self._has_template(entry, scheduler.id):
-                line = SchedulerLine(kind="scheduler", **common, **asdict(scheduler))
-                self._put_other(entry, line)
+                line = SchedulerLine(kind="scheduler", **line_fields, **asdict(scheduler))
+                self._store_metadata_line(entry, line)
         entry.unscheduled.update(block.unscheduled)
         for job in block.superseded:
             self._supersede(entry, "id = ? AND NOT is_removed", to_bytes(job))
@@ -259,29 +263,31 @@ class JobTable:
     def _has_template(self, entry: QueueEntry, scheduler: str) -> bool:
         """Return whether a scheduler was read with its template, which an eviction may delete."""
         query = "SELECT line FROM others WHERE queue = ? AND kind = 'scheduler' AND name = ?"
-        row = self._run(query, (entry.number, to_bytes(scheduler))).fetchone()
+        row = self._execute(query, (entry.number, to_bytes(scheduler))).fetchone()
         line = row and export_format.decode(row[0], "the journal")
         return isinstance(line, SchedulerLine) and "name" in line.fields
 
     def _supersede(self, entry: QueueEntry, condition: str, *values: object) -> None:
         condition += f" AND state NOT IN {OVER} AND step > ?"
-        self.update(entry, "state = ?", condition, SUPERSEDED, *values, self._last_accident(entry))
+        self.update(
+            entry, "state = ?", condition, SUPERSEDED, *values, self._get_last_deletion_step(entry)
+        )
 
-    def _line_fields(self, entry: QueueEntry) -> dict[str, Any]:
+    def _build_line_fields(self, entry: QueueEntry) -> dict[str, Any]:
         name = entry.name
-        place = {"prefix": name.prefix, "queue": name.name, "db": name.db or 0}
-        return {"format": WHOLE_FORMAT, **place, "file": self.file, "reason": WHOLE}
+        queue_fields = {"prefix": name.prefix, "queue": name.name, "db": name.db or 0}
+        return {"format": WHOLE_FORMAT, **queue_fields, "file": self.file, "reason": WHOLE}
 
-    def _change(self, entry: QueueEntry, change: Change, *, is_early: bool) -> None:
+    def _apply_change(self, entry: QueueEntry, change: Change, *, is_early: bool) -> None:
         self.step += 1
-        owner = self._owner(entry, change)
+        owner = self._find_id_owner(entry, change)
         if owner is not None:
             # The event was applied before.
             if order(change.event) <= order(owner.event):
                 return
             is_restored = owner.state == "completed" and self._may_be_restored(entry, change)
             if not is_restored and not self._is_new_job(entry, change, owner):
-                self._move(entry, owner.serial, change, owner.timestamp)
+                self._update_job_state(entry, owner.serial, change, owner.timestamp)
                 return
             # Another job has the id now. The former owner keeps its row, since it may be lost.
             certainty = identity.CERTAINLY if change.fields else identity.PRESUMABLY
@@ -290,7 +296,7 @@ class JobTable:
 
         if self._may_be_restored(entry, change):
             self._insert(entry, change, is_early=is_early)
-            self._run("UPDATE jobs SET is_stray = 1 WHERE serial = last_insert_rowid()")
+            self._execute("UPDATE jobs SET is_stray = 1 WHERE serial = last_insert_rowid()")
         elif change.state == "completed" and change.id.isdecimal():
             # It needs no row. A job with another kind of id may be a child, whose result is needed.
             entry.passed += 1
@@ -304,24 +310,28 @@ class JobTable:
         if not (entry.is_bull and self.restart and owner.step < self.restart.find_step(entry)):
             return False
         # A job added during the gap is only seen when it finishes, just like a surviving job.
-        has_counter_fallen = self._last_accident(entry) > owner.step
+        has_counter_fallen = self._get_last_deletion_step(entry) > owner.step
         if has_counter_fallen and change.id.isdecimal() and not change.fields:
             return True
-        job = self.job(entry, owner.serial)
+        job = self.get_job(entry, owner.serial)
         return job is not None and identity.contradicts(change, job, self.restart)
 
-    def _owner(self, entry: QueueEntry, change: Change) -> IdOwner | None:
+    def _find_id_owner(self, entry: QueueEntry, change: Change) -> IdOwner | None:
         """Return the job that currently owns the change's ID, if any."""
         job = to_bytes(change.id)
-        row = self._run(_CURRENT, (entry.number, job)).fetchone()
+        row = self._execute(_CURRENT, (entry.number, job)).fetchone()
         # A restore emits no `added` event, and may have used the old id or a new one.
         if not change.added:
-            row = self._reclaimed(entry, job, change) or row or self._restored_under(entry, job)
+            row = (
+                self._reclaim_original_id(entry, job, change)
+                or row
+                or self._find_renamed_job(entry, job)
+            )
         return None if row is None else IdOwner._make(row)
 
     def _may_be_restored(self, entry: QueueEntry, change: Change) -> bool:
         """Return whether a change to an unknown job can only come from a restore."""
-        if change.added or change.state == "removed" or entry.name not in self._with_open_loss:
+        if change.added or change.state == "removed" or entry.name not in self._unrestored_queues:
             return False
         if change.id.rpartition("-")[2].isdecimal() and not change.id.isdecimal():
             return True  # `ID-TIMESTAMP` or a custom ID: neither is reused for a different job
@@ -330,7 +340,7 @@ class JobTable:
         is_later = order(change.event) > order(since)
         return is_later and not any(gap.is_blind for gap in entry.gaps)
 
-    def _reclaimed(self, entry: QueueEntry, job: bytes, change: Change) -> Any:
+    def _reclaim_original_id(self, entry: QueueEntry, job: bytes, change: Change) -> Any:
         """Return the row of a lost job that was restored under its original id, or None.
 
         A newer job used the ID and has since completed, so later events belong to the lost job.
@@ -349,15 +359,15 @@ class JobTable:
         if lost is None:
             return None
         self.update(entry, "is_displaced = serial != ?", "id = ?", lost, job)
-        return self._run(_CURRENT, (entry.number, job)).fetchone()
+        return self._execute(_CURRENT, (entry.number, job)).fetchone()
 
-    def _restored_under(self, entry: QueueEntry, job: bytes) -> Any:
+    def _find_renamed_job(self, entry: QueueEntry, job: bytes) -> Any:
         """Return the row of a job that a restore renamed to this `ID-TIMESTAMP`, or None."""
-        former, _dash, timestamp = job.rpartition(b"-")
-        if not (former and timestamp.isdigit()):
+        original_id, _dash, timestamp = job.rpartition(b"-")
+        if not (original_id and timestamp.isdigit()):
             return None
         query = _CURRENT.replace("NOT is_displaced", "timestamp = ?")
-        return self._run(query, (entry.number, former, timestamp)).fetchone()
+        return self._execute(query, (entry.number, original_id, timestamp)).fetchone()
 
     def _insert(self, entry: QueueEntry, change: Change, *, is_early: bool) -> None:
         job = to_bytes(change.id)
@@ -368,25 +378,25 @@ class JobTable:
         columns = "queue, id, scheduler, state, step, is_early"
         query = f"INSERT INTO jobs ({columns}) VALUES (?, ?, ?, ?, ?, ?)"  # noqa: S608
         row = (entry.number, job, scheduler or None, "waiting", self.step, is_early)
-        self._move(entry, self._run(query, row).lastrowid or 0, change, None)
+        self._update_job_state(entry, self._execute(query, row).lastrowid or 0, change, None)
 
     @staticmethod
-    def _last_accident(entry: QueueEntry) -> int:
-        return max((gap.step for gap in entry.gaps if gap.took_jobs), default=-1)
+    def _get_last_deletion_step(entry: QueueEntry) -> int:
+        return max((gap.step for gap in entry.gaps if gap.is_data_loss), default=-1)
 
-    def _move(
+    def _update_job_state(
         self, entry: QueueEntry, serial: int, change: Change, timestamp: bytes | None
     ) -> None:
         if change.state == "removed":
             query = "UPDATE jobs SET is_removed = 1, event = ? WHERE serial = ?"
-            self._run(query, (change.event, serial))
+            self._execute(query, (change.event, serial))
             return
         fields = change.fields or {}
         parts = change.parts or {}
         # A read after a bulk deletion may have returned a different job with this ID.
         is_read = bool(fields) and timestamp in (None, to_bytes(fields["timestamp"]))
         place = change.place if is_read else None
-        self._run(
+        self._execute(
             "UPDATE jobs SET state = ?, detail = ?, event = ?, step = ?, is_removed = 0, place = ?,"
             " rank = NULL WHERE serial = ?",
             (change.state, to_bytes(change.detail), change.event, self.step, place, serial),
@@ -395,7 +405,11 @@ class JobTable:
             return
         content: dict[str, Any] = {"id": change.id, "fields": fields, **parts}
         line = JobLine(
-            state="waiting", place="", major=entry.major, **self._line_fields(entry), **content
+            state="waiting",
+            place="",
+            major=entry.major,
+            **self._build_line_fields(entry),
+            **content,
         )
         query = "UPDATE jobs SET timestamp = ?, line = ?, is_parent = ? WHERE serial = ?"
         values = (
@@ -403,54 +417,56 @@ class JobTable:
             export_format.encode(line),
             bool(line.dependencies),
         )
-        self._run(query, (*values, serial))
+        self._execute(query, (*values, serial))
         query = "DELETE FROM children WHERE db = ? AND parent = ?"
-        self._run(query, (entry.name.db or 0, entry.name.key(to_bytes(change.id))))
+        self._execute(query, (entry.name.db or 0, entry.name.key(to_bytes(change.id))))
 
-    def see(
+    def mark_present(
         self, entry: QueueEntry, job: bytes, timestamp: bytes, *, is_placed: bool = True
     ) -> None:
         """Mark a job as present. `is_placed` is False if its hash is in no state's list or set."""
         if scheduler := scheduler_of(job):
             entry.present_schedulers.add(scheduler)
         saved = saved_id(job, int(timestamp)) if timestamp.isdigit() else job
-        self._run(
+        self._execute(
             "UPDATE jobs SET presence = ?1 WHERE queue = ?2 AND id IN (?3, ?4)"
             " AND (timestamp = ?5 OR (timestamp IS NULL AND NOT is_displaced))",
             ("present" if is_placed else "unplaced", entry.number, job, saved, timestamp),
         )
-        self._run(
+        self._execute(
             "UPDATE jobs SET is_displaced = 1 WHERE queue = ? AND id = ? AND timestamp != ?"
             " AND is_early",
             (entry.number, job, timestamp),
         )
 
-    def see_marks(self, entry: QueueEntry, marks: Mapping[tuple[bytes, bytes], str]) -> None:
+    def set_restore_markers(
+        self, entry: QueueEntry, marks: Mapping[tuple[bytes, bytes], str]
+    ) -> None:
         """Record the restore status of jobs, keyed by ID and timestamp."""
         query = "UPDATE jobs SET mark = ? WHERE queue = ? AND id = ? AND timestamp = ?"
-        self._run_many(query, [(mark, entry.number, *job) for job, mark in marks.items()])
+        self._execute_many(query, [(mark, entry.number, *job) for job, mark in marks.items()])
 
     def select(self, entry: QueueEntry, columns: str, condition: str, *values: object) -> Any:
         """Return a cursor over the jobs of a queue; columns and condition are SQL."""
         query = f"SELECT {columns} FROM jobs WHERE queue = ? AND {condition}"  # noqa: S608
-        return self._run(query, (entry.number, *values))
+        return self._execute(query, (entry.number, *values))
 
     def update(self, entry: QueueEntry, changes: str, condition: str, *values: object) -> None:
         """Change jobs of a queue; changes and condition are SQL."""
         query = f"UPDATE jobs SET {changes} WHERE queue = {entry.number} AND {condition}"  # noqa: S608
-        self._run(query, values)
+        self._execute(query, values)
 
     def count_completed(self, entry: QueueEntry) -> int:
         """Return how many jobs of the export have completed since, and are gone."""
         condition = "is_exported AND step AND state = 'completed' AND presence = ''"
         return int(self.select(entry, "count(*)", condition).fetchone()[0])
 
-    def has_absent(self, entry: QueueEntry, condition: str = "1") -> bool:
+    def has_missing_jobs(self, entry: QueueEntry, condition: str = "1") -> bool:
         """Return whether any unfinished job matching the SQL condition is missing."""
         is_gone = f"is_early AND presence = '' AND NOT is_removed AND state NOT IN {OVER}"
         return bool(self.select(entry, "1", f"{is_gone} AND {condition} LIMIT 1").fetchone())
 
-    def other_lines(self, entry: QueueEntry, *, is_removal: bool) -> Iterator[QueuePart]:
+    def iter_metadata_lines(self, entry: QueueEntry, *, is_removal: bool) -> Iterator[QueuePart]:
         """Yield a queue's schedulers, keys and settings, in the order of an export.
 
         A scheduler whose next job was removed also counts as removed, and is only included if
@@ -458,7 +474,7 @@ class JobTable:
         """
         is_removed = "id = ? AND is_removed AND NOT is_displaced"
         query = "SELECT line FROM others WHERE queue = ? ORDER BY kind != 'scheduler', rowid"
-        for (content,) in self._run(query, (entry.number,)).fetchall():
+        for (content,) in self._execute(query, (entry.number,)).fetchall():
             line = export_format.decode(content, "the export")
             if isinstance(line, SchedulerLine) and not is_removal:
                 ids = next_job_ids(to_bytes(line.id), int(float(line.next)))
@@ -476,10 +492,10 @@ class JobTable:
             settings["paused"] = "1"
         yield QueueLine(
             kind="queue", major=entry.major, settings=settings, is_paused=entry.is_paused,
-            last_id=entry.last_id, **self._line_fields(entry),
+            last_id=entry.last_id, **self._build_line_fields(entry),
         )  # fmt: skip
 
-    def keep_schedulers_going(self, entry: QueueEntry) -> None:
+    def requeue_scheduler_jobs(self, entry: QueueEntry) -> None:
         """Requeue the last job of each scheduler that was deleted before it could be re-read.
 
         Such a scheduler is saved with that job's due time, so it only resumes if that job runs.
@@ -492,14 +508,14 @@ class JobTable:
             )
         """  # noqa: S608
         changes = "state = 'delayed', place = NULL, detail = ?"
-        for line in self.other_lines(entry, is_removal=False):
+        for line in self.iter_metadata_lines(entry, is_removal=False):
             if isinstance(line, SchedulerLine):
                 due = int(float(line.next))
-                accident = self._last_accident(entry)
+                deletion_step = self._get_last_deletion_step(entry)
                 for job in next_job_ids(to_bytes(line.id), due):
-                    self.update(entry, changes, condition, b"%d" % due, job, accident)
+                    self.update(entry, changes, condition, b"%d" % due, job, deletion_step)
 
-    def job(self, entry: QueueEntry, serial: int) -> JobLine | None:
+    def get_job(self, entry: QueueEntry, serial: int) -> JobLine | None:
         """Return a job in its last known state; None if its data was never read."""
         columns = "line, state, detail, event, step, place"
         content, state, detail, event, step, place = self.select(
@@ -515,31 +531,31 @@ class JobTable:
         owner, held = entry.held.get(job.fields.get("deid", ""), ("", []))
         if owner == job.id and job.state not in FINISHED:
             job = replace(job, deduplication=[job.fields["deid"], "-1", *held])
-        job = self._with_expiry(entry, self._with_children(entry, job))
-        return rules.with_results(job, dict(self._results(entry, job)))
+        job = self._apply_dedup_expiry(entry, self._apply_child_updates(entry, job))
+        return rules.with_results(job, dict(self._iter_child_results(entry, job)))
 
-    def _with_children(self, entry: QueueEntry, parent: JobLine) -> JobLine:
+    def _apply_child_updates(self, entry: QueueEntry, parent: JobLine) -> JobLine:
         """Return the parent job with all child status changes since it was last read."""
         query = "SELECT content FROM children WHERE db = ? AND parent = ? ORDER BY rowid"
-        rows = self._run(query, (entry.name.db or 0, entry.name.key(to_bytes(parent.id))))
+        rows = self._execute(query, (entry.name.db or 0, entry.name.key(to_bytes(parent.id))))
         if not (children := [formats.decode(content, Child) for (content,) in rows]):
             return parent
         fields = dict(parent.fields)
         awaited = dict.fromkeys(parent.dependencies, "")
         ended: dict[str, dict[str, str]] = {}
         for part in ENDED_CHILDREN:
-            words = getattr(parent, part)
-            ended[part] = dict(zip(words[::2], words[1::2], strict=True))
+            values = getattr(parent, part)
+            ended[part] = dict(zip(values[::2], values[1::2], strict=True))
         for child in children:
             if child.parent_fields["timestamp"] != parent.fields["timestamp"]:
                 continue
             # A parent whose set of children was evicted lists none of them.
             is_unlisted = not (child.is_awaited or child.outcomes)
-            if entry.has_evictions and is_unlisted and self._stays_with_parent(entry, child.key):
+            if entry.has_evictions and is_unlisted and self._is_still_dependency(entry, child.key):
                 continue
             fields |= child.parent_fields
-            for listed in (awaited, *ended.values()):
-                listed.pop(child.key, None)
+            for members in (awaited, *ended.values()):
+                members.pop(child.key, None)
             if child.is_awaited:
                 awaited[child.key] = ""
             for part, value in child.outcomes.items():
@@ -547,7 +563,7 @@ class JobTable:
         flat: dict[str, Any] = {part: [*chain(*pairs.items())] for part, pairs in ended.items()}
         return replace(parent, fields=fields, dependencies=[*awaited], **flat)
 
-    def _stays_with_parent(self, entry: QueueEntry, child: str) -> bool:
+    def _is_still_dependency(self, entry: QueueEntry, child: str) -> bool:
         """Return whether a child was not removed, and has no `removeDependencyOnFailure`."""
         condition = "id = ? AND NOT is_removed AND NOT instr(line, ?)"
         return any(
@@ -556,19 +572,19 @@ class JobTable:
             if other.name.db == entry.name.db and child.startswith(base := other.name.key(""))
         )
 
-    def _with_expiry(self, entry: QueueEntry, job: JobLine) -> JobLine:
+    def _apply_dedup_expiry(self, entry: QueueEntry, job: JobLine) -> JobLine:
         """Return a job with the expiry of its deduplication key, which duplicates can extend."""
         if not job.deduplication:
             return job
         name, _expires, *next_job = job.deduplication
         query = "SELECT line FROM others WHERE queue = ? AND kind = 'key' AND name = ?"
-        for (content,) in self._run(query, (entry.number, to_bytes(f"de:{name}"))).fetchall():
+        for (content,) in self._execute(query, (entry.number, to_bytes(f"de:{name}"))).fetchall():
             key = export_format.decode(content, "the journal")
             if isinstance(key, KeyLine) and key.values[0] == job.id:
                 return replace(job, deduplication=[name, str(key.expires), *next_job])
         return job
 
-    def _results(self, entry: QueueEntry, parent: JobLine) -> Iterator[tuple[str, str]]:
+    def _iter_child_results(self, entry: QueueEntry, parent: JobLine) -> Iterator[tuple[str, str]]:
         """Yield the key and return value of each child that completed after the parent was read."""
         if not parent.dependencies:
             return

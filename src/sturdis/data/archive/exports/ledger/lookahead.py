@@ -23,7 +23,7 @@ _Open = dict[str, list[Change]]
 
 def folded(segments: Iterable[Segment]) -> Iterator[Segment]:
     """Yield segments, dropping the earlier changes of jobs that complete shortly afterwards."""
-    held: deque[Segment] = deque()
+    buffer: deque[Segment] = deque()
     changes = 0
     open_jobs: dict[Queue, _Open] = defaultdict(dict)
     for segment in segments:
@@ -31,13 +31,13 @@ def folded(segments: Iterable[Segment]) -> Iterator[Segment]:
             open_jobs.clear()
         for block in segment.blocks:
             _fold(block, open_jobs[block.name])
-        held.append(segment)
+        buffer.append(segment)
         changes += _count(segment)
-        while changes > MAX_CHANGES or len(held) > MAX_SEGMENTS:
-            changes -= _count(held[0])
-            yield _released(held.popleft(), open_jobs)
-    while held:
-        yield _released(held.popleft(), open_jobs)
+        while changes > MAX_CHANGES or len(buffer) > MAX_SEGMENTS:
+            changes -= _count(buffer[0])
+            yield _released(buffer.popleft(), open_jobs)
+    while buffer:
+        yield _released(buffer.popleft(), open_jobs)
 
 
 def _count(segment: Segment) -> int:
@@ -45,9 +45,9 @@ def _count(segment: Segment) -> int:
 
 
 def _fold(block: Block, open_jobs: _Open) -> None:
-    if block.gap or block.is_of_bull:  # IDs may have been reused
+    if block.gap or block.is_bull:  # IDs may have been reused
         open_jobs.clear()
-    for change in () if block.is_of_bull else block.changes:
+    for change in () if block.is_bull else block.changes:
         if change.added:
             open_jobs.pop(change.id, None)
             is_child = not change.id.isdecimal() or "parentKey" in (change.fields or ())
@@ -65,7 +65,7 @@ def _fold(block: Block, open_jobs: _Open) -> None:
 def _released(segment: Segment, open_jobs: dict[Queue, _Open]) -> Segment:
     for block in segment.blocks:
         block.changes = [change for change in block.changes if change.state != _DROPPED]
-        of_queue = open_jobs[block.name]
+        queue_jobs = open_jobs[block.name]
         for change in block.changes:
-            of_queue.pop(change.id, None)
+            queue_jobs.pop(change.id, None)
     return segment

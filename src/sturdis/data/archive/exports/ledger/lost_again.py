@@ -36,7 +36,7 @@ def adopt(store: Store, table: JobTable, now: Mapping[Queue, QueueState]) -> Non
         if not loss.noticed_ms:
             continue
         for name in {*loss.queues}.difference(loss.back):
-            entry = table.changed.get(name)
+            entry = table.changed_entries.get(name)
             if entry is None or not _had_accident(entry, now.get(name)):
                 continue
             try:
@@ -51,7 +51,7 @@ def adopt(store: Store, table: JobTable, now: Mapping[Queue, QueueState]) -> Non
 
 
 def _had_accident(entry: QueueEntry, now: QueueState | None) -> bool:
-    if now is None or any(gap.took_jobs for gap in entry.gaps):
+    if now is None or any(gap.is_data_loss for gap in entry.gaps):
         return True
     exported = entry.exported
     return exported is not None and retention.was_deleted(exported.progress, now.progress)
@@ -69,7 +69,7 @@ def _lines(store: Store, loss: Loss, name: Queue) -> Iterator[QueuePart]:
 
 def _row_of(table: JobTable, entry: QueueEntry, job: JobLine) -> tuple[int, bytes | None] | None:
     """Find a restored job in the table by its old or new id. Return its serial and timestamp."""
-    ids = (to_bytes(job.id), to_bytes(Conflict.of(job).new_id))
+    ids = (to_bytes(job.id), to_bytes(Conflict.from_job(job).new_id))
     condition = "id IN (?, ?) AND (timestamp = ? OR (is_stray AND timestamp IS NULL))"
     timestamp = to_bytes(job.fields["timestamp"])
     row = table.select(entry, "serial, timestamp", condition, *ids, timestamp).fetchone()

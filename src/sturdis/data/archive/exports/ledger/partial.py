@@ -89,7 +89,7 @@ def childless_parents(link: Link, queue: Queue, parents: Sequence[bytes]) -> set
 
 def see_stopped_schedulers(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
     """Mark the next jobs of schedulers that an eviction has stopped as missing."""
-    lines = table.other_lines(entry, is_removal=False)
+    lines = table.iter_metadata_lines(entry, is_removal=False)
     schedulers = [line for line in lines if isinstance(line, SchedulerLine)]
     changes = "state = 'delayed', place = NULL, detail = ?, step = max(step, 1), presence = ''"
     for scheduler, live in zip(schedulers, stuck.due_times(link, queue, schedulers), strict=True):

@@ -81,13 +81,13 @@ class QueueEntry:
         """Whether the queue was deleted since the export."""
         return any(gap.kind == "reset" for gap in self.gaps)
 
-    def note_settings(self, block: Block) -> None:
+    def apply_settings(self, block: Block) -> None:
         """Apply a block's BullMQ version, queue settings, pause state and held-back jobs."""
         if block.major is not None:
             self.major = block.major
         # After a bulk deletion, keep the previous settings.
-        had_accident = any(gap.took_jobs for gap in self.gaps)
-        if block.settings is not None and not (had_accident and self.settings):
+        had_deletion = any(gap.is_data_loss for gap in self.gaps)
+        if block.settings is not None and not (had_deletion and self.settings):
             if not self.settings:  # after the first read, events report the pause state sooner
                 self.is_paused = "paused" in block.settings
             # After an eviction, BullMQ creates the hash anew with a single field.
@@ -97,10 +97,10 @@ class QueueEntry:
         if self.evicted_after is None:
             self.evicted_after = block.evicted_after
         is_newer = self.is_bull or order(block.cursor) > order(self.cursor)
-        if block.is_paused is not None and is_newer and not had_accident:
+        if block.is_paused is not None and is_newer and not had_deletion:
             self.is_paused = block.is_paused
 
-    def repeated_in(self, block: Block) -> set[str]:
+    def find_duplicate_events(self, block: Block) -> set[str]:
         """Return the events in a block that another backup process already recorded.
 
         If that process saw a job added and completed in one read, the job has no row and must not
@@ -112,7 +112,7 @@ class QueueEntry:
         events = (change.event for change in block.changes)
         return {event for event in events if exported < order(event) <= order(self.cursor)}
 
-    def note_read(self, block: Block) -> None:
+    def record_activity(self, block: Block) -> None:
         """Update the producer and worker activity counters from a block."""
         if block.gap == "reset":
             self.ends_by_read.clear()
@@ -127,7 +127,7 @@ class QueueEntry:
             self.ends_by_read.append(ends)
         added = sum(bool(change.added) for change in block.changes)
         self.pace = added + pace(self.ends_by_read, is_worked=is_worked)
-        if block.is_of_bull:
+        if block.is_bull:
             ids = (int(change.id) for change in block.changes if change.id.isdecimal())
             self.newest_id = max((0 if block.gap == "reset" else self.newest_id, *ids))
 

@@ -54,7 +54,9 @@ class Findings(Struct, frozen=True):
     coverage: Coverage = Coverage()
     """Only set when comparing against the live server."""
 
-    def settle(self, recorded: Sequence[Loss], checked: Sequence[Loss]) -> tuple[Loss, ...]:
+    def reconcile_losses(
+        self, recorded: Sequence[Loss], checked: Sequence[Loss]
+    ) -> tuple[Loss, ...]:
         """Return the `checked` losses with an updated list of the queues that are restored.
 
         The check is ignored for queues in `hit`, which may have lost the jobs again since.
@@ -66,8 +68,8 @@ class Findings(Struct, frozen=True):
             restored.update(name for name in loss.back if name not in self.hit)
             # The jobs of these queues now belong to a newer loss.
             restored.update(name for time_ms, name in self.adopted if time_ms == loss.export_ms)
-            back = tuple(name for name in loss.queues if name in restored)
-            settled.append(replace(loss, back=back))
+            restored_queues = tuple(name for name in loss.queues if name in restored)
+            settled.append(replace(loss, back=restored_queues))
         return tuple(settled)
 
 
@@ -96,12 +98,12 @@ def conclude(
 ) -> Findings:
     """Group a table's missing jobs by bulk deletion, and store each group in `into`.
 
-    The jobs that the server still has must be marked in the table first. `accidents.until_export`
+    The jobs that the server still has must be marked in the table first. `deletions.until_export`
     describes the arguments.
     """
     # Collect the evidence that events do not give.
     evictions = later.counters.evictions_since(table.base.counters) or 0
-    for name, entry in table.changed.items():
+    for name, entry in table.changed_entries.items():
         entry.has_evictions = evictions > 0
         with server.select(name) as (link, queue):
             # An export does not find a queue whose `id` and `meta` were evicted.
@@ -116,8 +118,8 @@ def conclude(
         restarts.judge_bull_queues(table, table.restart, later.queues.values(), server)
         restarts.exclude_held_jobs(table, server)
     by_queue = _server_evidence(table, later, followed)
-    for entry in table.changed.values():
-        table.keep_schedulers_going(entry)
+    for entry in table.changed_entries.values():
+        table.requeue_scheduler_jobs(entry)
     if evictions:
         _find_evicted(table, server, evictions)
     else:
@@ -125,38 +127,42 @@ def conclude(
 
     # Store one record per kind of deletion, real losses first, in order of detection.
     by_kind = _missing_by_kind(table, by_queue)
-    if "eviction" in by_kind and any(seen.reset == "obliterate" for seen in by_queue.values()):
+    if "eviction" in by_kind and any(
+        queue_evidence.reset == "obliterate" for queue_evidence in by_queue.values()
+    ):
         by_kind = _missing_by_kind(table, _as_evicted(by_queue))
-    accidents = []
+    deletions = []
     losses = []
-    noticed = {
+    detected_ms = {
         kind: min(later.end_ms, *(group.noticed_ms or later.end_ms for group in groups.values()))
         for kind, groups in by_kind.items()
     }
-    kinds = sorted(by_kind, key=lambda kind: (kind not in LOSSES, noticed[kind], kind))
+    kinds = sorted(by_kind, key=lambda kind: (kind not in LOSSES, detected_ms[kind], kind))
     for time_ms, kind in enumerate(kinds, start=later.previous_ms):
-        accident = Accident(kind=kind, base_ms=table.base.time_ms, noticed_ms=noticed[kind])
-        record = _store(table, by_kind[kind], later, into, accident, time_ms=time_ms)
-        accidents.append(record)
+        deletion = Accident(kind=kind, base_ms=table.base.time_ms, noticed_ms=detected_ms[kind])
+        record = _store(table, by_kind[kind], later, into, deletion, time_ms=time_ms)
+        deletions.append(record)
         if loss := _loss(record, by_kind[kind]):
             came_back = _came_back(store, table, later, server, kind)
             losses.append(replace(loss, file=table.file, came_back=came_back))
     logger.debug("compared with the last export: queues=%d losses=%d", len(by_queue), len(losses))
 
     adopted = []
-    hit = []
+    affected_queues = []
     for name, entry in table.entries.items():
         adopted += [(time_ms, name) for time_ms in entry.adopted]
-        if any(gap.took_jobs for gap in entry.gaps):
-            hit.append(name)
-    return Findings(accidents, losses, [*_missed(table, later)], adopted, hit)
+        if any(gap.is_data_loss for gap in entry.gaps):
+            affected_queues.append(name)
+    return Findings(deletions, losses, [*_missed(table, later)], adopted, affected_queues)
 
 
 def _as_evicted(by_queue: Mapping[Queue, ServerEvidence]) -> dict[Queue, ServerEvidence]:
     """Reclassify obliterates as evictions, since an evicted event stream looks the same."""
     return {
-        name: seen._replace(reset="eviction") if seen.reset == "obliterate" else seen
-        for name, seen in by_queue.items()
+        name: queue_evidence._replace(reset="eviction")
+        if queue_evidence.reset == "obliterate"
+        else queue_evidence
+        for name, queue_evidence in by_queue.items()
     }
 
 
@@ -176,11 +182,11 @@ def _missing_by_kind(
 ) -> dict[Kind, dict[Queue, MissingJobs]]:
     """Group the missing jobs by kind of deletion and by queue."""
     by_kind: dict[Kind, dict[Queue, MissingJobs]] = defaultdict(dict)
-    for name, entry in table.changed.items():
+    for name, entry in table.changed_entries.items():
         for kind, group in classify.missing_jobs(table, entry, by_queue[name]).items():
             by_kind[kind][name] = group
     for name, entry in table.entries.items():  # queues without jobs lose their settings
-        if not any(gap.took_jobs for gap in entry.gaps):
+        if not any(gap.is_data_loss for gap in entry.gaps):
             continue
         kind = by_queue[name].reset if entry.was_reset else "rollback"
         if kind in by_kind or kind == "restart":
@@ -190,7 +196,7 @@ def _missing_by_kind(
 
 def _find_drained(table: JobTable, server: Paired) -> None:
     """Mark the jobs that ran without their data, since a drain left their ids in the list."""
-    for name, entry in table.changed.items():
+    for name, entry in table.changed_entries.items():
         if partial.may_have_drained_ids(table, entry):
             with server.select(name) as (link, queue):
                 partial.see_stubs(table, entry, link, queue)
@@ -200,7 +206,7 @@ def _find_evicted(table: JobTable, server: Paired, evictions: int) -> None:
     """Mark the jobs that ran, or may have run, without their data after an eviction."""
     traceless = {}
     unexplained = evictions
-    for name, entry in table.changed.items():
+    for name, entry in table.changed_entries.items():
         with server.select(name) as (link, queue):
             traceless[name] = partial.see_stubs(table, entry, link, queue)
             unexplained -= partial.count_missing(table, entry)
@@ -209,10 +215,10 @@ def _find_evicted(table: JobTable, server: Paired, evictions: int) -> None:
     may_evict_jobs = unexplained > 0 and any(
         map(live.may_evict_jobs, live.infos(server.masters, "memory"))
     )
-    doubted = "state = 'waiting', presence = 'traceless'"
-    for name, entry in table.changed.items():
+    changes = "state = 'waiting', presence = 'traceless'"
+    for name, entry in table.changed_entries.items():
         for serial in traceless[name] if may_evict_jobs else ():
-            table.update(entry, doubted, "serial = ? AND state != 'active'", serial)
+            table.update(entry, changes, "serial = ? AND state != 'active'", serial)
         # If both of its keys are evicted, a scheduler looks as if the application had removed it.
         if unexplained < evictions:
             entry.unscheduled.clear()
@@ -273,12 +279,12 @@ def _store(
     groups: Mapping[Queue, MissingJobs],
     later: LaterState,
     into: Store,
-    accident: Accident,
+    deletion: Accident,
     *,
     time_ms: int,
 ) -> Record:
     """Store the jobs and record of a bulk deletion under the timestamp `time_ms`."""
-    kind = accident.kind
+    kind = deletion.kind
     states = list[QueueState]()
 
     def chunks() -> Iterator[bytes]:
@@ -291,12 +297,12 @@ def _store(
         yield export_format.encode(End(file=table.file, lines=total))
 
     size, sha256 = storage.upload_accident(into, time_ms, chunks())
-    ran = [table.count_completed(table.entries[name]) for name in groups]
+    completed_counts = [table.count_completed(table.entries[name]) for name in groups]
     unsaved = sum(group.unsaved for group in groups.values())
-    accident = replace(accident, unsaved=unsaved, ran=tuple(ran))
+    deletion = replace(deletion, unsaved=unsaved, ran=tuple(completed_counts))
     record = Record(
         time_ms=time_ms, took_ms=0, every_ms=0, sources=table.base.sources, size=size,
-        masters=table.base.masters, sha256=sha256, queues=tuple(states), accident=accident,
+        masters=table.base.masters, sha256=sha256, queues=tuple(states), accident=deletion,
     )  # fmt: skip
     storage.complete(into, record)
     return record
@@ -312,7 +318,7 @@ def _lines(
 ) -> Iterator[QueuePart]:
     """Yield a deletion's lines in export order, and append its queues to `states`."""
     counts: dict[Queue, Counter[str]] = {name: Counter() for name in groups}
-    places = {name: _places(table, table.entries[name], group) for name, group in groups.items()}
+    positions = {name: _places(table, table.entries[name], group) for name, group in groups.items()}
     # Children come before their parents, as in an export; a flow is added from its root.
     orders = (
         f"NOT is_parent {_IN_LINE}",
@@ -326,57 +332,57 @@ def _lines(
             for (serial,) in table.select(entry, "serial", condition):
                 if serial not in group.doubts:
                     continue
-                job = table.job(entry, serial)
+                job = table.get_job(entry, serial)
                 if job is None:
                     continue
                 if job.state in LISTED:
-                    rank, ahead = places[name].get(serial, (0, ""))
-                    job = replace(job, place=ahead, rank=rank)
+                    rank, previous_id = positions[name].get(serial, (0, ""))
+                    job = replace(job, place=previous_id, rank=rank)
                 counts[name][job.state] += 1
                 is_untraced = job.is_untraced or serial in group.untraced
                 yield replace(job, doubt=group.doubts[serial] or job.doubt, is_untraced=is_untraced)
     for name in groups:
-        yield from table.other_lines(table.entries[name], is_removal=is_removal)
+        yield from table.iter_metadata_lines(table.entries[name], is_removal=is_removal)
         now = later.queues.get(name)
         progress, master = (now.progress, now.master) if now else (Progress(), "")
         if now is None and table.entries[name].has_evictions:
             progress = Progress(last_event=table.entries[name].cursor)
-        place = (name.prefix, name.name, name.db or 0, master)
-        states.append(QueueState(*place, dict(counts[name]), progress, progress))
+        queue_fields = (name.prefix, name.name, name.db or 0, master)
+        states.append(QueueState(*queue_fields, dict(counts[name]), progress, progress))
 
 
 def _places(table: JobTable, entry: QueueEntry, group: MissingJobs) -> dict[int, tuple[int, str]]:
     """Map each lost job's serial number to its list position and the preceding job's ID."""
-    places = {}
-    ahead = ""
+    positions = {}
+    previous_id = ""
     columns = "serial, id, presence = 'present' AND state != 'active'"
     rows = table.select(entry, columns, f"state IN {LISTED} {_IN_LINE}") if group.doubts else ()
     for rank, (serial, job_id, is_in_line) in enumerate(rows, start=1):
         if serial in group.doubts:
-            places[serial] = (rank, ahead)
+            positions[serial] = (rank, previous_id)
         if serial in group.doubts or is_in_line:
-            ahead = to_text(job_id)
-    return places
+            previous_id = to_text(job_id)
+    return positions
 
 
 def _loss(record: Record, groups: Mapping[Queue, MissingJobs]) -> Loss | None:
     """Build the loss for a deletion, or None if it only hit completed or individual jobs."""
-    accident = record.accident
-    if accident is None or accident.kind in ("remove", "del"):
+    deletion = record.accident
+    if deletion is None or deletion.kind in ("remove", "del"):
         return None
 
     # Lost jobs raise an alert. A `clean` is deliberate, so its jobs are only offered for a restore.
     lost = {}
     offered = {}
     for name, group in groups.items():
-        if group.lost and accident.kind != "clean":
+        if group.lost and deletion.kind != "clean":
             lost[name] = group.lost
         if group.lost or group.offered:
             offered[name] = group.lost + group.offered
 
     counts = offered | lost
     # Restoring a whole server's loss covers its other queues anyway.
-    if lost and accident.kind in OF_ALL_QUEUES:
+    if lost and deletion.kind in OF_ALL_QUEUES:
         counts = lost
     if not counts:
         return None
@@ -384,14 +390,14 @@ def _loss(record: Record, groups: Mapping[Queue, MissingJobs]) -> Loss | None:
     restored = tuple(name for name in counts if groups[name].restored == counts[name])
     return Loss(
         export_ms=record.time_ms,
-        kind=accident.kind,
-        noticed_ms=accident.noticed_ms,
+        kind=deletion.kind,
+        noticed_ms=deletion.noticed_ms,
         queues=tuple(counts),
         counts=tuple(counts.values()),
         jobs=sum(counts.values()),
         back=restored,
         is_made_up=len(restored) == len(counts),
-        is_major=bool(lost) and accident.kind != verdicts.UNKNOWN,
+        is_major=bool(lost) and deletion.kind != verdicts.UNKNOWN,
         is_finished=not lost,
         quiet=tuple(name for name in counts if name not in lost),
     )
@@ -402,9 +408,9 @@ def _missed(table: JobTable, later: LaterState) -> Iterator[MissedEvents]:
     since_ms = table.base.time_ms
     if table.base.is_journaled:
         for name, entry in table.entries.items():
-            if blind := [gap for gap in entry.gaps if gap.is_blind]:
-                yield MissedEvents(since_ms, blind[-1].time_ms, blind[0].kind, name)
-            elif entry.late_ms and table.has_absent(entry, "line IS NULL"):
+            if blind_gaps := [gap for gap in entry.gaps if gap.is_blind]:
+                yield MissedEvents(since_ms, blind_gaps[-1].time_ms, blind_gaps[0].kind, name)
+            elif entry.late_ms and table.has_missing_jobs(entry, "line IS NULL"):
                 yield MissedEvents(since_ms, entry.late_ms, "unsaved", name)
     for name, entry in table.entries.items():
         if rollbacks := [gap for gap in entry.gaps if gap.kind == "rollback"]:

@@ -46,7 +46,7 @@ def judge_bull_queues(
 
     Jobs that still exist on the server must already be marked in the table.
     """
-    entries = [entry for entry in table.changed.values() if entry.is_bull]
+    entries = [entry for entry in table.changed_entries.values() if entry.is_bull]
     if not entries:
         return
     if restart.is_empty and not any(evidence.has_survivor(table, entry) for entry in entries):
@@ -80,16 +80,16 @@ def judge_bull_queues(
             _record_loss(table, entry, kind)
 
     # All queues of a server are saved together. In a cluster, they may be on different servers.
-    went_back = not server.masters.is_cluster and any(
-        gap.kind == "rollback" for entry in table.changed.values() for gap in entry.gaps
+    was_rolled_back = not server.masters.is_cluster and any(
+        gap.kind == "rollback" for entry in table.changed_entries.values() for gap in entry.gaps
     )
     for entry in entries:
-        if went_back:
+        if was_rolled_back:
             _record_loss(table, entry, "rollback")
-        if any(gap.took_jobs for gap in entry.gaps):
+        if any(gap.is_data_loss for gap in entry.gaps):
             cutoff = cutoffs[entry.name]
             entry.cutoff = cutoff.ignore_survivors() if entry.has_marks else cutoff
-        elif table.has_absent(entry):
+        elif table.has_missing_jobs(entry):
             entry.cutoff = None if from_aof else raised_cutoffs[entry.name]
             # Workers may have reconnected before the backup process did.
             entry.gaps = [gap._replace(is_blind=True) for gap in entry.gaps]
@@ -113,8 +113,8 @@ def _raise_cutoff(
 def _record_loss(table: JobTable, entry: QueueEntry, kind: str) -> None:
     """Reclassify the subscription gap caused by the restart as a data loss."""
     if not entry.gaps:
-        table.note_gap(entry, kind, clock.now_ms())
-    elif not any(gap.took_jobs for gap in entry.gaps):
+        table.record_gap(entry, kind, clock.now_ms())
+    elif not any(gap.is_data_loss for gap in entry.gaps):
         entry.gaps[-1] = entry.gaps[-1]._replace(kind=kind)
 
 
@@ -122,7 +122,7 @@ def _list_jobs(table: JobTable, entry: QueueEntry, step: int) -> Iterator[Earlie
     condition = "(is_exported OR step < ?) AND scheduler IS NULL AND mark = ''"
     rows = table.select(entry, "serial, presence, is_displaced", condition, step)
     for serial, is_present, is_displaced in rows:
-        job = table.job(entry, serial)
+        job = table.get_job(entry, serial)
         if job is None:
             continue
         presence: Presence = "missing"
@@ -137,7 +137,7 @@ def _lacks_future_job(table: JobTable, entry: QueueEntry, cutoff: Cutoff) -> boo
     """Return whether any missing job is not yet due and is newer than all surviving jobs."""
     condition = "is_early AND state = 'delayed' AND presence = '' AND scheduler IS NULL"
     for (serial,) in table.select(entry, "serial", condition):
-        job = table.job(entry, serial)
+        job = table.get_job(entry, serial)
         if job is None or float(job.place) / DELAY_UNIT <= clock.now_ms():
             continue
         if cutoff.locate(*identify_job(job)) != "kept":
@@ -147,7 +147,7 @@ def _lacks_future_job(table: JobTable, entry: QueueEntry, cutoff: Cutoff) -> boo
 
 def exclude_held_jobs(table: JobTable, server: Paired) -> None:
     """Exclude jobs from a rollback's losses if they are still deferred in the older data."""
-    for name, entry in table.changed.items():
+    for name, entry in table.changed_entries.items():
         rollback = next((gap for gap in entry.gaps if gap.kind == "rollback"), None)
         if rollback is None or entry.is_bull:
             continue
@@ -171,7 +171,7 @@ def has_own_data(
 
     Another server with the same queue names looks like a rollback too, but has neither.
     """
-    if any(evidence.has_survivor(table, entry) for entry in table.changed.values()):
+    if any(evidence.has_survivor(table, entry) for entry in table.changed_entries.values()):
         return True
     ranges = {state.name: state.progress for state in states}
     candidates = (
@@ -198,9 +198,9 @@ def _list_known_events(store: Store, table: JobTable) -> Iterator[tuple[Queue, s
             yield name, event
     listing = storage.listing(store)
     times = [time_ms for time_ms in listing.times if time_ms < table.base.time_ms]
-    earlier = islice(storage.newest_first(store, times), SEARCHED_EXPORTS)
+    older_records = islice(storage.newest_first(store, times), SEARCHED_EXPORTS)
     with suppress_codes("archive.key"):  # older exports may need a key that was replaced
-        for record in chain([table.base], earlier):
+        for record in chain([table.base], older_records):
             for state in record.queues:
                 yield state.name, state.progress.first_event
                 yield state.name, state.progress.last_event

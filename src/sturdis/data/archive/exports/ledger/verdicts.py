@@ -64,13 +64,13 @@ class Gap(NamedTuple):
     """If a busy queue was deleted, how many waiting jobs could have run since the last read."""
 
     @property
-    def took_jobs(self) -> bool:
+    def is_data_loss(self) -> bool:
         """Whether the queue was deleted or rolled back."""
         return self.kind in ("reset", "rollback")
 
     @property
     def cause(self) -> Cause:
-        """The cause to assign to jobs lost in this gap. Only meaningful if `took_jobs`."""
+        """The cause to assign to jobs lost in this gap. Only meaningful if `is_data_loss`."""
         return "reset" if self.kind == "reset" else "rollback"
 
 
@@ -87,7 +87,7 @@ class Absence(NamedTuple):
 
 def accident_after(step: int, gaps: Sequence[Gap]) -> Gap | None:
     """Return the first deletion or rollback of a queue after a step."""
-    return next((gap for gap in gaps if gap.took_jobs and gap.step > step), None)
+    return next((gap for gap in gaps if gap.is_data_loss and gap.step > step), None)
 
 
 def pace(ends_by_read: Sequence[int], *, is_worked: bool) -> int:

@@ -44,16 +44,16 @@ class Part(Struct, kw_only=True):
     prefixes: list[bytes] = []
     """The prefixes of deleted keys that belonged to no known queue, or `ANY_PREFIX`."""
 
-    def start_for(self, bases: Collection[bytes]) -> int:
+    def get_coverage_start(self, bases: Collection[bytes]) -> int:
         """Return the offset from which this part covers all deletions in these queues."""
         since = dict(self.bases)
-        doubtful = (
+        uncertain_bases = (
             base
             for base in bases
             if not deletions.is_usual(base)
             and not {ANY_PREFIX, base.partition(b":")[0]}.isdisjoint(self.prefixes)
         )
-        return max((self.start, *(since.get(base, self.end) for base in doubtful)))
+        return max((self.start, *(since.get(base, self.end) for base in uncertain_bases)))
 
 
 def save(store: Store, chain: str, part: Part) -> None:
@@ -110,10 +110,10 @@ class Index:
     def __init__(self, store: Store) -> None:
         self._store, self._names = store, names(store)
 
-    def _parts(self, chain: Chain) -> Iterator[Part]:
+    def _load_parts(self, chain: Chain) -> Iterator[Part]:
         return filter(None, (load(self._store, name) for name in self._names.get(chain.name, ())))
 
-    def traces(
+    def iter_traces(
         self, chain: Chain, read: Read, bases: Collection[bytes] = (), *, flushes_only: bool = False
     ) -> Iterator[Trace]:
         """Yield a chain's traces in order: flushes, and changes to the queues `bases` (or all).
@@ -122,69 +122,75 @@ class Index:
         """
         if not chain.segments:
             return
-        detector, at, end = Detector(bases), chain.segments[0].place.offset, self._end(chain)
+        detector, cursor, end = (
+            Detector(bases),
+            chain.segments[0].place.offset,
+            self._read_end_offset(chain),
+        )
 
-        def scanned(start: int, stop: int | None) -> Iterator[Trace]:
+        def scan_range(start: int, stop: int | None) -> Iterator[Trace]:
             unindexed = (
                 segment for segment in read(between(chain, start, stop)) if segment.head.end > start
             )
-            in_segments = scan(unindexed, detector, flushes_only=flushes_only)
+            segment_traces = scan(unindexed, detector, flushes_only=flushes_only)
             return (
                 trace
-                for trace in in_segments
+                for trace in segment_traces
                 if start <= trace.offset and (not stop or trace.offset < stop)
             )
 
-        for part in self._parts(chain):
-            start = max(at, part.start_for(() if flushes_only else bases))
+        for part in self._load_parts(chain):
+            start = max(cursor, part.get_coverage_start(() if flushes_only else bases))
             stop = min(part.end, end)
             if start < stop:
-                yield from scanned(at, start) if at < start else ()
-                detector.learn(base for base, _since in part.bases)
+                yield from scan_range(cursor, start) if cursor < start else ()
+                detector.register_queues(base for base, _since in part.bases)
                 yield from (
-                    trace.of(bases) for trace in part.traces if start <= trace.offset < stop
+                    trace.filter_queues(bases)
+                    for trace in part.traces
+                    if start <= trace.offset < stop
                 )
-                at = stop
-        yield from scanned(at, None)
+                cursor = stop
+        yield from scan_range(cursor, None)
 
-    def _end(self, chain: Chain) -> int:
+    def _read_end_offset(self, chain: Chain) -> int:
         """Return the end offset of the stored stream. After damage, the index may go further."""
         with suppress_codes("archive.damaged"):
             return segments.end_place(self._store, chain).offset
         return chain.last.offset
 
-    def counted(
+    def add_job_counts(
         self, chain: Chain, traces: Iterable[Trace], kinds: Collection[str]
     ) -> Iterator[Trace]:
         """Yield traces with the number of jobs in their deleted states and databases.
 
         If the archiver has not counted a deletion of `kinds`, it is counted now by a replay.
         """
-        known: dict[tuple[object, ...], Deletion] | None = None
+        indexed: dict[tuple[object, ...], Deletion] | None = None
         counter = Counter(self._store, chain)
         try:
             for trace in traces:
                 counted = []
                 for deletion in trace.deletions:
-                    if deletion.listed is None and known is None:
-                        known = self._indexed_deletions(chain)
+                    if deletion.listed is None and indexed is None:
+                        indexed = self._load_indexed_deletions(chain)
                     best = deletion
-                    if deletion.listed is None and known:
-                        best = known.get((trace.offset, deletion.db, deletion.base), deletion)
-                    is_wanted = best.listed is None and deletion.kind in kinds
-                    counted.append(counter.count(trace.offset, deletion) if is_wanted else best)
+                    if deletion.listed is None and indexed:
+                        best = indexed.get((trace.offset, deletion.db, deletion.base), deletion)
+                    needs_count = best.listed is None and deletion.kind in kinds
+                    counted.append(counter.count(trace.offset, deletion) if needs_count else best)
                 yield replace(trace, deletions=tuple(counted))
         finally:
             counter.close()
 
-    def _indexed_deletions(self, chain: Chain) -> dict[tuple[object, ...], Deletion]:
+    def _load_indexed_deletions(self, chain: Chain) -> dict[tuple[object, ...], Deletion]:
         """Return the deletions in a chain's index, by offset, database and queue."""
-        by_place: dict[tuple[object, ...], Deletion] = {}
-        for part in self._parts(chain):
+        by_key: dict[tuple[object, ...], Deletion] = {}
+        for part in self._load_parts(chain):
             for trace in part.traces:
                 for deletion in trace.deletions:
-                    by_place[trace.offset, deletion.db, deletion.base] = deletion
-        return by_place
+                    by_key[trace.offset, deletion.db, deletion.base] = deletion
+        return by_key
 
 
 class Counter:
@@ -201,13 +207,13 @@ class Counter:
     ) -> None:
         self._store, self._chain, self._checkpoint = store, chain, checkpoint
         self._states: Replay[StateKeys] | None = None
-        self._census: Replay[Census] | None = None
+        self._inventory: Replay[Census] | None = None
 
     def close(self) -> None:
         """Release the models that the replay has built, and their temporary database."""
-        if self._census is not None:
-            self._census.model.close()
-        self._states = self._census = None
+        if self._inventory is not None:
+            self._inventory.model.close()
+        self._states = self._inventory = None
 
     def count(self, offset: int, deletion: Deletion) -> Deletion:
         """Return the deletion with `listed` set, or unchanged if the earlier data is unreadable.
@@ -216,25 +222,27 @@ class Counter:
             ArchiveError: `archive.store`; `archive.key`.
         """
         with suppress_codes("archive.damaged"), suppress(ValueError, IndexError, sqlite3.Error):
-            place = snapshot_before(self._chain, offset)
-            if any(replay and replay.place != place for replay in (self._states, self._census)):
+            snapshot = snapshot_before(self._chain, offset)
+            if any(
+                replay and replay.place != snapshot for replay in (self._states, self._inventory)
+            ):
                 self.close()
-            count = self._in_states if deletion.base else self._in_databases
+            count = self._count_in_states if deletion.base else self._count_in_databases
             return replace(deletion, listed=count(offset, deletion))
         self.close()
         return deletion
 
-    def _in_states(self, offset: int, deletion: Deletion) -> int | None:
+    def _count_in_states(self, offset: int, deletion: Deletion) -> int | None:
         if self._states is None:
             self._states = Replay(self._store, self._chain, offset, StateKeys(), self._checkpoint)
         before, db = self._states.advance(offset), deletion.db or 0
-        sizes = [before.jobs(db, deletion.base + b":" + state) for state in deletion.states]
+        sizes = [before.count_jobs(db, deletion.base + b":" + state) for state in deletion.states]
         return None if None in sizes else sum(filter(None, sizes))
 
-    def _in_databases(self, offset: int, deletion: Deletion) -> int:
-        if self._census is None:
-            self._census = Replay(self._store, self._chain, offset, Census(), self._checkpoint)
-        before = self._census.advance(offset)
+    def _count_in_databases(self, offset: int, deletion: Deletion) -> int:
+        if self._inventory is None:
+            self._inventory = Replay(self._store, self._chain, offset, Census(), self._checkpoint)
+        before = self._inventory.advance(offset)
         return sum(
             sum(1 for _job in before.jobs(queue))
             for queue in before.queues()

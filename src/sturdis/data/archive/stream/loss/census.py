@@ -84,7 +84,7 @@ def hash_fields(name: bytes, words: Sequence[bytes]) -> Mapping[bytes, bytes]:
     if name in (b"HSET", b"HMSET"):
         return dict(zip(words[2::2], words[3::2], strict=False))
     if name == b"RESTORE" and words[3][0] in HASHES:
-        return Key.of_dump(words[3]).fields()
+        return Key.from_dump(words[3]).fields()
     return {}
 
 
@@ -111,7 +111,7 @@ class Census:
         """Remove the temporary database."""
         self._database.close()
 
-    def _run(self, query: str, values: Sequence[object] = ()) -> sqlite3.Cursor:
+    def _execute(self, query: str, values: Sequence[object] = ()) -> sqlite3.Cursor:
         if self._pending_jobs or self._pending_parts:
             self._write_pending()
         return self._database.execute(query, values)
@@ -119,11 +119,11 @@ class Census:
     def _write_pending(self) -> None:
         run_many = self._database.executemany
         jobs = self._pending_jobs.items()
-        deleted = (place for place, row in jobs if row is None)
+        deleted = (row_key for row_key, row in jobs if row is None)
         run_many("DELETE FROM jobs WHERE db = ? AND key = ?", deleted)
-        added = ((*place, *row) for place, row in jobs if row)
+        added = ((*row_key, *row) for row_key, row in jobs if row)
         run_many("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?)", added)
-        parts = ((*place, value) for place, value in self._pending_parts.items())
+        parts = ((*row_key, value) for row_key, value in self._pending_parts.items())
         run_many("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, NULL)", parts)
         self._pending_jobs = {}
         self._pending_parts = {}
@@ -142,40 +142,40 @@ class Census:
     def load(self, db: int, name: bytes, key: Key) -> None:
         """Add a key of a snapshot."""
         if name in (_SPARE, _STAGING) and key.kind == layouts.STRING:
-            self._mark(db, name, key.string())
+            self._mark_staging_db(db, name, key.string())
         elif key.kind in HASHES:
             self._set_fields(db, name, key.fields(None if name.endswith(MARKS) else _JOB_FIELDS))
         elif key.kind == layouts.STRING and name.endswith(b":id"):
             self._set_part(db, name, key.string())
         elif key.kind in layouts.STREAMS and name.endswith(b":events"):
-            self._set_part(db, name, b"%d-%d" % key.stream_state()[0], key.as_file())
+            self._set_part(db, name, b"%d-%d" % key.stream_state()[0], key.to_rdb())
             oldest = (entry for entry, _fields in islice(key.entries(()), 1))
             ends = (*oldest, key.stream_state()[0])
             self._sampled_events[db, name].extend(b"%d-%d" % entry for entry in ends)
 
     def apply(self, write: Write) -> None:
         """Apply a replicated command to the queues and jobs."""
-        db, name, words = write
-        key = words[1] if len(words) > 1 else b""
+        db, name, args = write
+        key = args[1] if len(args) > 1 else b""
         if name == b"SET" and key in (_SPARE, _STAGING):
-            self._mark(db, key, words[2])
+            self._mark_staging_db(db, key, args[2])
         elif name in (b"HSET", b"HMSET"):
-            self._set_fields(db, key, hash_fields(name, words))
+            self._set_fields(db, key, hash_fields(name, args))
         elif name == b"XADD" and key.endswith(b":events"):
-            self._add_event(db, key, _entry_id(words))
+            self._add_event(db, key, _entry_id(args))
         elif name in DELETES:
-            self._delete(db, words[1:])
-        elif name == b"HDEL" and not {b"returnvalue", b"finishedOn"}.isdisjoint(words[2:]):
+            self._delete(db, args[1:])
+        elif name == b"HDEL" and not {b"returnvalue", b"finishedOn"}.isdisjoint(args[2:]):
             self._set_state(db, key, 0)  # it is retried
         elif name in (b"INCR", b"INCRBY", b"SET") and key.endswith(b":id"):
-            before = 0 if name == b"SET" else _number(self._part(db, key))
-            self._set_part(db, key, b"%d" % (before + (_number(words[2]) if words[2:] else 1)))
+            before = 0 if name == b"SET" else _number(self._get_part(db, key))
+            self._set_part(db, key, b"%d" % (before + (_number(args[2]) if args[2:] else 1)))
         elif name == b"RESTORE":
-            self.load(db, key, Key.of_dump(words[3]))
+            self.load(db, key, Key.from_dump(args[3]))
         elif name in (b"FLUSHALL", b"FLUSHDB"):
             self._flush(db if name == b"FLUSHDB" else None)
         elif name == b"SWAPDB":
-            self._swap(int(words[1]), int(words[2]))
+            self._swap(int(args[1]), int(args[2]))
 
     def _add_event(self, db: int, key: bytes, event: bytes) -> None:
         self._set_part(db, key, event)
@@ -183,7 +183,7 @@ class Census:
             self._sampled_events[db, key].append(event)
         self._event_counts[db, key] += 1
 
-    def _mark(self, db: int, key: bytes, value: bytes) -> None:
+    def _mark_staging_db(self, db: int, key: bytes, value: bytes) -> None:
         if key == _STAGING or value.startswith(b"%d " % db):
             self.staging.add(db)
 
@@ -209,106 +209,112 @@ class Census:
         if stream is None and len(self._pending_parts) < MAX_PENDING:
             self._pending_parts[db, key] = value
         else:
-            self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?)", (db, key, value, stream))
+            self._execute(
+                "INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?)", (db, key, value, stream)
+            )
 
     def _delete(self, db: int, keys: Sequence[bytes]) -> None:
         for key in keys:
             self._set_job(db, key, None)
             if key.endswith(_PARTS):
-                self._run("DELETE FROM parts WHERE db = ? AND key = ?", (db, key))
+                self._execute("DELETE FROM parts WHERE db = ? AND key = ?", (db, key))
                 self._sampled_events.pop((db, key), None)
                 del self._event_counts[db, key]
 
     def _flush(self, db: int | None) -> None:
         self.staging = set() if db is None else self.staging - {db}
         for table in _TABLES:
-            self._run(f"DELETE FROM {table} WHERE ?1 IS NULL OR db = ?1", (db,))  # noqa: S608
+            self._execute(f"DELETE FROM {table} WHERE ?1 IS NULL OR db = ?1", (db,))  # noqa: S608
 
     def _swap(self, first: int, second: int) -> None:
         for table in _TABLES:
             for old, new in ((first, -1), (second, first), (-1, second)):
-                self._run(f"UPDATE {table} SET db = ? WHERE db = ?", (new, old))  # noqa: S608
+                self._execute(f"UPDATE {table} SET db = ? WHERE db = ?", (new, old))  # noqa: S608
 
-    def _part(self, db: int, key: bytes) -> bytes | None:
+    def _get_part(self, db: int, key: bytes) -> bytes | None:
         if (db, key) in self._pending_parts:
             return self._pending_parts[db, key]
-        row = self._run("SELECT value FROM parts WHERE db = ? AND key = ?", (db, key)).fetchone()
+        row = self._execute(
+            "SELECT value FROM parts WHERE db = ? AND key = ?", (db, key)
+        ).fetchone()
         return row[0] if row else None
 
     def queues(self) -> list[Queue]:
         """Return the queues that have jobs. Their `db` is None in database 0."""
-        possible: dict[int, set[Queue]] = {}
-        for db, key in self._run("SELECT db, key FROM parts"):
+        candidates_by_db: dict[int, set[Queue]] = {}
+        for db, key in self._execute("SELECT db, key FROM parts"):
             queue = at_base(key.rpartition(b":")[0], db or None)
             # Skip non-queue keys such as `cart:42:id`, of which there may be millions.
-            if queue and next(self._rows_below(queue), None):
-                possible.setdefault(db, set()).add(queue)
-        self._owners = {db: Owners(candidates) for db, candidates in possible.items()}
-        with_jobs: list[Queue] = []
-        for candidates in possible.values():
-            with_jobs += (queue for queue in candidates if next(self.jobs(queue), None))
-        return sorted(with_jobs, key=str)
+            if queue and next(self._select_queue_rows(queue), None):
+                candidates_by_db.setdefault(db, set()).add(queue)
+        self._owners = {db: Owners(candidates) for db, candidates in candidates_by_db.items()}
+        nonempty_queues: list[Queue] = []
+        for candidates in candidates_by_db.values():
+            nonempty_queues += (queue for queue in candidates if next(self.jobs(queue), None))
+        return sorted(nonempty_queues, key=str)
 
-    def _rows_below(self, queue: Queue) -> Iterator[tuple[bytes, int, int, bool, bool]]:
+    def _select_queue_rows(self, queue: Queue) -> Iterator[tuple[bytes, int, int, bool, bool]]:
         query = (
             "SELECT key, timestamp, due_ms, is_named, is_finished FROM jobs "
             "WHERE db = ? AND key > ? AND key < ?"
         )
         base = queue.base_bytes
-        return self._run(query, (queue.db or 0, base + b":", base + b";"))
+        return self._execute(query, (queue.db or 0, base + b":", base + b";"))
 
     def jobs(self, queue: Queue) -> Iterator[Job]:
         """Yield a queue's jobs, excluding those of nested queues that `queues` has found."""
         owners = self._owners.get(queue.db or 0)
         start = len(queue.key(b""))
-        for key, *values in self._rows_below(queue):
+        for key, *values in self._select_queue_rows(queue):
             owner = owners.locate(key) if owners and b":" in key[start:] else None
             if owner is None or len(owner[1]) >= len(key) - start:
                 yield Job(key[start:], *values)  # type: ignore[arg-type]
 
-    def job(self, queue: Queue, job: bytes) -> Job | None:
+    def get_job(self, queue: Queue, job: bytes) -> Job | None:
         """Return the job with the given ID, or None."""
         query = "SELECT timestamp, due_ms, is_named, is_finished FROM jobs WHERE db = ? AND key = ?"
-        row = self._run(query, (queue.db or 0, queue.key(job))).fetchone()
+        row = self._execute(query, (queue.db or 0, queue.key(job))).fetchone()
         return Job(job, *row) if row else None
 
     def has_unfinished(self, queue: Queue) -> bool:
         """Return whether a queue or any queue nested in it has an unfinished job."""
         query = "SELECT 1 FROM jobs WHERE db = ? AND key > ? AND key < ? AND NOT is_finished"
         base = queue.base_bytes
-        return self._run(query, (queue.db or 0, base + b":", base + b";")).fetchone() is not None
+        return (
+            self._execute(query, (queue.db or 0, base + b":", base + b";")).fetchone() is not None
+        )
 
     def has_marks(self, queue: Queue) -> bool:
         """Return whether Sturdis has marked a job of a queue as restored or removed."""
         query = "SELECT 1 FROM marks WHERE db = ? AND key = ?"
-        return self._run(query, (queue.db or 0, queue.key(MARKS))).fetchone() is not None
+        return self._execute(query, (queue.db or 0, queue.key(MARKS))).fetchone() is not None
 
     def count_keys(self) -> int:
         """Return the number of job hashes plus `meta`, `id` and `events` keys."""
         query = "SELECT (SELECT count(*) FROM jobs) + (SELECT count(*) FROM parts)"
-        return int(self._run(query).fetchone()[0])
+        return int(self._execute(query).fetchone()[0])
 
     def exists(self, queue: Queue) -> bool:
         """Return whether a queue has a `meta`, `id` or `events` key."""
-        parts = (self._part(queue.db or 0, queue.base_bytes + part) for part in _PARTS)
+        parts = (self._get_part(queue.db or 0, queue.base_bytes + part) for part in _PARTS)
         return any(part is not None for part in parts)
 
-    def counter(self, queue: Queue) -> int:
+    def get_id_counter(self, queue: Queue) -> int:
         """Return the last job ID generated by a queue."""
-        return _number(self._part(queue.db or 0, queue.key(b"id")))
+        return _number(self._get_part(queue.db or 0, queue.key(b"id")))
 
     def last_event(self, queue: Queue) -> EventId:
         """Return the id of a queue's last event."""
-        last = self._part(queue.db or 0, queue.key(b"events"))
+        last = self._get_part(queue.db or 0, queue.key(b"events"))
         return tuple(map(_number, last.split(b"-"))) if last else ()
 
     def events_since(self, queue: Queue, since: EventId) -> Events:
         """Summarize a queue's events after `since`, from the stream as the snapshot had it."""
         query = "SELECT stream FROM parts WHERE db = ? AND key = ?"
-        row = self._run(query, (queue.db or 0, queue.key(b"events"))).fetchone()
+        row = self._execute(query, (queue.db or 0, queue.key(b"events"))).fetchone()
         if row is None or row[0] is None:
             return Events(is_complete=row is None)
-        stream = Key.of_file(row[0])
+        stream = Key.from_rdb(row[0])
         last, is_untrimmed = stream.stream_state()
         if last <= since:  # this holds even if all entries were trimmed
             return Events(has_entry=last == since)
@@ -317,17 +323,17 @@ class Census:
     def find_held_jobs(self, queue: Queue, until: EventId) -> set[bytes]:
         """Return the jobs that the snapshot's events up to `until` have held back."""
         query = "SELECT stream FROM parts WHERE db = ? AND key = ? AND stream NOT NULL"
-        row = self._run(query, (queue.db or 0, queue.key(b"events"))).fetchone()
-        entries = Key.of_file(row[0]).entries(()) if row else ()
+        row = self._execute(query, (queue.db or 0, queue.key(b"events"))).fetchone()
+        entries = Key.from_rdb(row[0]).entries(()) if row else ()
         held = (rollbacks.get_held_job(fields) for entry, fields in entries if entry <= until)
         return {*filter(None, held)}
 
     def has_older_events(self, before: "Census") -> bool:
         """Return whether a stream of this snapshot is an earlier state of one in `before`."""
-        for db, key, content in self._run(
+        for db, key, content in self._execute(
             "SELECT db, key, stream FROM parts WHERE stream NOT NULL"
         ):
-            ids = (b"%d-%d" % entry for entry, _fields in Key.of_file(content).entries(()))
+            ids = (b"%d-%d" % entry for entry, _fields in Key.from_rdb(content).entries(()))
             if before.is_earlier_stream(db, key, ids):
                 return True
         return False
@@ -335,13 +341,13 @@ class Census:
     def is_earlier_stream(self, db: int, key: bytes, event_ids: Iterable[bytes]) -> bool:
         """Return whether `event_ids` includes an earlier event of the stream but not its last."""
         samples = self._sampled_events.get((db, key))
-        last = self._part(db, key)
+        last = self._get_part(db, key)
         if not (samples and last):
             return False
         ids = set(event_ids)
         return last not in ids and not ids.isdisjoint(samples)
 
-    def credit(self, lost: LostQueue) -> None:
+    def subtract_present_jobs(self, lost: LostQueue) -> None:
         """Remove from `lost` the jobs that are present here, or marked as restored."""
         queue = lost.queue
         if lost.last_event and self.events_since(queue, lost.last_event).has_entry:
@@ -349,14 +355,14 @@ class Census:
             return
         query = "SELECT mark, value FROM marks WHERE db = ? AND key = ? ORDER BY rowid"
         if not lost.has_older_marks:
-            lost.see_marks(self._run(query, (queue.db or 0, queue.key(MARKS))))
+            lost.apply_restore_markers(self._execute(query, (queue.db or 0, queue.key(MARKS))))
         for job in self.jobs(queue):
-            lost.see(job.id, job.timestamp)
+            lost.mark_present(job.id, job.timestamp)
 
 
-def _entry_id(words: Sequence[bytes]) -> bytes:
+def _entry_id(args: Sequence[bytes]) -> bytes:
     """Return the entry ID of a replicated XADD, in which `*` is already resolved."""
-    return next((word for word in words[2:] if word[:1].isdigit() and b"-" in word), b"")
+    return next((arg for arg in args[2:] if arg[:1].isdigit() and b"-" in arg), b"")
 
 
 def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Comparison:
@@ -364,18 +370,18 @@ def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Compar
     since = before.last_event(queue)
     comparison = Comparison(
         exists=after.exists(queue),
-        counter_fell=after.counter(queue) < before.counter(queue),
+        counter_fell=after.get_id_counter(queue) < before.get_id_counter(queue),
         events=after.events_since(queue, since) if since else None,
         had_only_finished=not before.has_unfinished(queue),
     )
-    if comparison.went_on and comparison.events:
+    if comparison.is_continuous and comparison.events:
         comparison.was_drained = (
             next(_drained(queue, before, after, comparison.events), None) is not None
         )
         return comparison
     for job in before.jobs(queue):
-        now = after.job(queue, job.id)
-        if now is not None and now.timestamp == job.timestamp:
+        current = after.get_job(queue, job.id)
+        if current is not None and current.timestamp == job.timestamp:
             comparison.survivors += 1
             continue
         comparison.gone += 1
@@ -383,7 +389,7 @@ def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Compar
         if not job.is_finished and job.due_ms > max(time_ms, job.timestamp):
             comparison.lacks_job_not_due = True
         # A generated ID is only reused if the counter decreased.
-        if now is not None and job.id.isdigit() and not (job.is_named or now.is_named):
+        if current is not None and job.id.isdigit() and not (job.is_named or current.is_named):
             comparison.has_reused_id = True
     return comparison
 
@@ -397,14 +403,16 @@ def locate_missing_jobs(
         for job in before.jobs(queue):
             if losses.scheduler_of(job.id):
                 continue
-            now = after.job(queue, job.id)
-            if now is None:
+            current = after.get_job(queue, job.id)
+            if current is None:
                 yield job, "missing"
             else:
-                yield job, "present" if now.timestamp == job.timestamp else "id_reused"
+                yield job, "present" if current.timestamp == job.timestamp else "id_reused"
 
-    jobs = (rollbacks.EarlierJob(job.number, job.timestamp, fate) for job, fate in pair_jobs())
-    cutoff = rollbacks.find_cutoff(jobs, after.counter(queue))
+    jobs = (
+        rollbacks.EarlierJob(job.number, job.timestamp, presence) for job, presence in pair_jobs()
+    )
+    cutoff = rollbacks.find_cutoff(jobs, after.get_id_counter(queue))
     has_marks = before.has_marks(queue) or after.has_marks(queue)
     comparison.cutoff = cutoff.ignore_survivors() if has_marks else cutoff
     for job, presence in pair_jobs():
@@ -423,15 +431,15 @@ def _drained(queue: Queue, before: Census, after: Census, events: Events) -> Ite
         # A scheduler replaces its next job without an event.
         if job.is_finished or job.id in events.ran or losses.scheduler_of(job.id):
             continue
-        now = after.job(queue, job.id)
-        if now is None or now.timestamp != job.timestamp:
+        current = after.get_job(queue, job.id)
+        if current is None or current.timestamp != job.timestamp:
             yield job
 
 
 def count_failed(queue: Queue, before: Census, after: Census | None = None) -> int:
     """Return how many of a queue's failed jobs `after` lacks; all of them if it is None."""
     failed = (job for job in before.jobs(queue) if job.is_finished == FAILED)
-    return sum(after is None or after.job(queue, job.id) != job for job in failed)
+    return sum(after is None or after.get_job(queue, job.id) != job for job in failed)
 
 
 def lost_jobs(
@@ -442,7 +450,7 @@ def lost_jobs(
         drained = LostQueue(queue, has_older_marks=before.has_marks(queue))
         for job in _drained(queue, before, after, seen.events):
             drained.add_by_id(job.id, job.timestamp)
-        after.credit(drained)
+        after.subtract_present_jobs(drained)
         return drained
     ran = seen.events.ran if seen and seen.events else frozenset()
     if after is not None:
@@ -454,8 +462,8 @@ def lost_jobs(
         cutoff = seen.cutoff if seen and not losses.scheduler_of(job.id) else None
         if cutoff and cutoff.locate(job.number, job.timestamp) == "kept":
             return False
-        now = after.job(queue, job.id) if after else None
-        return now is None or now.timestamp != job.timestamp
+        current = after.get_job(queue, job.id) if after else None
+        return current is None or current.timestamp != job.timestamp
 
     lost = LostQueue(queue, before.last_event(queue))
     for job in filter(is_lost, before.jobs(queue)):
@@ -465,5 +473,5 @@ def lost_jobs(
         if job.timestamp in lost.by_timestamp and not is_lost(job):
             lost.counted.add((losses.saved_id(job.id, job.timestamp), job.timestamp))
     if after is not None:
-        after.credit(lost)
+        after.subtract_present_jobs(lost)
     return lost

@@ -109,7 +109,7 @@ class Trace(Struct, frozen=True):
     pauses: tuple[tuple[int, bytes, bool], ...] = ()
     """(database, `prefix:name`, is_pause) for each queue that it pauses or resumes."""
 
-    def of(self, bases: Collection[bytes]) -> "Trace":
+    def filter_queues(self, bases: Collection[bytes]) -> "Trace":
         """Return a copy with only the flushes and the changes to `bases`; empty means all."""
         if not bases:
             return self
@@ -148,17 +148,17 @@ class Event(Struct):
         """Return the JSON fields of the event."""
         queue = at_base(self.base)
         names = {"prefix": queue and queue.prefix, "queue": queue and queue.name, "db": self.db}
-        where = {"time_ms": self.time_ms, "position": self.position}
+        location = {"time_ms": self.time_ms, "position": self.position}
         return {
             "accident": self.kind,
-            **where,
+            **location,
             **names,
             "jobs": self.jobs if self.is_counted else None,
         }
 
     def __str__(self) -> str:
-        least = "" if self.is_counted else "at least "
-        jobs = f": {least}{self.jobs:,} job{'s' * (self.jobs > 1)}" if self.jobs else ""
+        qualifier = "" if self.is_counted else "at least "
+        jobs = f": {qualifier}{self.jobs:,} job{'s' * (self.jobs > 1)}" if self.jobs else ""
         if not self.base:
             return ("FLUSHALL" if self.db is None else f"FLUSHDB of database {self.db}") + jobs
         action = "DEL on keys" if self.kind == "del" else self.kind
@@ -187,16 +187,16 @@ class Detector:
         """The queues given to the detector, or the custom-prefix queues that it has found."""
         return self._bases
 
-    def learn(self, bases: Iterable[bytes]) -> None:
+    def register_queues(self, bases: Iterable[bytes]) -> None:
         """Add custom-prefix queues to the known ones, unless the detector has a fixed list."""
         if self._is_learning:
             self._bases.update(base for base in bases if not is_usual(base))
 
-    def take_other_prefixes(self) -> set[bytes]:
+    def pop_unknown_prefixes(self) -> set[bytes]:
         """Return and clear the prefixes of deleted keys that may belong to an unknown queue."""
-        taken = self._other_prefixes
+        prefixes = self._other_prefixes
         self._other_prefixes = set()
-        return taken
+        return prefixes
 
     def may_have_trace(self, body: bytes) -> bool:
         """Return False if a segment can be skipped: it has no deletion, pause or new queue."""
@@ -207,8 +207,8 @@ class Detector:
         if _PAUSE.search(body) or any(_outside_processing(body, pattern) for pattern in _DELETING):
             return True
         ends = (match.start() for match in _TELLTALE.finditer(body)) if self._is_learning else ()
-        named = {body[body.rfind(b"\n", 0, end) + 1 : end] for end in ends}
-        return any(map(self._is_new, named))
+        bases = {body[body.rfind(b"\n", 0, end) + 1 : end] for end in ends}
+        return any(map(self._is_new, bases))
 
     def _is_new(self, base: bytes) -> bool:
         is_known = is_usual(base) or base in self._bases
@@ -224,66 +224,66 @@ class Detector:
             return (key[:end], key[end + 1 :]) if at_base(key[:end]) else None
         return None
 
-    def by_queue(self, unit: Unit) -> dict[tuple[int, bytes], list[Write]]:
+    def group_by_queue(self, unit: Unit) -> dict[tuple[int, bytes], list[Write]]:
         """Return a unit's writes by database and queue, with suffixes in place of their keys."""
         by_queue: dict[tuple[int, bytes], list[Write]] = {}
-        for db, name, words in unit.writes:
-            keys = keys_of(name, words)
+        for db, name, args in unit.writes:
+            keys = keys_of(name, args)
             by_base: dict[bytes, list[bytes]] = {}
             for base, suffix in filter(None, map(self.locate, keys)):
                 by_base.setdefault(base, []).append(suffix)
             for base, suffixes in by_base.items():
-                relative = [name, *suffixes, *words[1 + len(keys) :]]
+                relative = [name, *suffixes, *args[1 + len(keys) :]]
                 by_queue.setdefault((db, base), []).append((db, name, relative))
         return by_queue
 
-    def deletions(self, unit: Unit) -> list[Deletion]:
+    def find_deletions(self, unit: Unit) -> list[Deletion]:
         """Return what a unit deleted, except in the normal processing of jobs."""
         deletions = []
         deletes = False
-        for db, name, words in unit.writes:
+        for db, name, args in unit.writes:
             if name == b"FLUSHALL":
                 deletions.append(Deletion("flushall", None, listed=None))
-            elif name == b"FLUSHDB" and OWN_FLUSH not in words:
+            elif name == b"FLUSHDB" and OWN_FLUSH not in args:
                 deletions.append(Deletion("flushdb", db, listed=None))
             elif name in (b"SWAPDB", b"FLUSHDB"):  # `restore --replace`, which drops the old data
                 return []
-            elif len(words) > 1:
-                deletes |= name in DELETES or (name == b"ZREM" and words[1].endswith(b":repeat"))
+            elif len(args) > 1:
+                deletes |= name in DELETES or (name == b"ZREM" and args[1].endswith(b":repeat"))
                 if self._is_learning:
-                    self._learn(words[1:] if name in DELETES else words[1:2])
+                    self._discover_queues(args[1:] if name in DELETES else args[1:2])
         if deletes and not any(map(_is_processing, unit.writes)):
-            self._note_other_prefixes(unit)
-            for (db, base), writes in self.by_queue(unit).items():
-                effects = _Effects.of(writes)
-                if deletion := effects.deletion(db, base):
+            self._record_unknown_prefixes(unit)
+            for (db, base), writes in self.group_by_queue(unit).items():
+                effects = _Effects.from_writes(writes)
+                if deletion := effects.to_deletion(db, base):
                     harmless = effects.is_harmless(deletion.kind)
                     failed = b"failed" in effects.keys and MARKS not in effects.keys
                     deletions.append(replace(deletion, is_harmless=harmless, has_failed=failed))
         return deletions
 
-    def _learn(self, keys: Sequence[bytes]) -> None:
+    def _discover_queues(self, keys: Sequence[bytes]) -> None:
         for key in keys:
             base, _colon, suffix = key.rpartition(b":")
             if suffix in _TELLTALES and self._is_new(base):
                 self._bases.add(base)
 
-    def _note_other_prefixes(self, unit: Unit) -> None:
-        for _db, name, words in unit.writes:
-            for key in words[1:] if name in DELETES else ():
+    def _record_unknown_prefixes(self, unit: Unit) -> None:
+        for _db, name, args in unit.writes:
+            for key in args[1:] if name in DELETES else ():
                 located = self.locate(key)
                 may_be_nested = located is None or b":" in located[1]
                 if may_be_nested and key.count(b":") > 1 and len(self._other_prefixes) < _PREFIXES:
                     self._other_prefixes.add(key.partition(b":")[0])
 
-    def pauses(self, unit: Unit) -> Iterator[tuple[int, bytes, bool]]:
+    def find_pauses(self, unit: Unit) -> Iterator[tuple[int, bytes, bool]]:
         """Yield database and base of the queues that a unit pauses (True) or resumes."""
-        for db, name, words in unit.writes:
-            if len(words) > 1 and words[1].endswith((b":meta", b":meta-paused")):
-                base, _colon, suffix = words[1].rpartition(b":")
-                is_pause = suffix == b"meta-paused" or b"paused" in words[2:3]
+        for db, name, args in unit.writes:
+            if len(args) > 1 and args[1].endswith((b":meta", b":meta-paused")):
+                base, _colon, suffix = args[1].rpartition(b":")
+                is_pause = suffix == b"meta-paused" or b"paused" in args[2:3]
                 if is_pause and (self._is_learning or base in self._bases) and at_base(base):
-                    self.learn((base,))
+                    self.register_queues((base,))
                     yield db, base, name in (b"HSET", b"SET")
 
 
@@ -301,21 +301,21 @@ def _outside_processing(body: bytes, pattern: re.Pattern[bytes]) -> bool:
 
 
 def _is_processing(write: Write) -> bool:
-    _db, name, words = write
+    _db, name, args = write
     match name:
         case b"LREM":
-            return words[2] == b"-1" and words[1].endswith(b":active")
+            return args[2] == b"-1" and args[1].endswith(b":active")
         case b"XADD":
-            return _event_of(words) in _PROCESSING
+            return _event_of(args) in _PROCESSING
         case b"HSET" | b"HMSET":
-            return b"finishedOn" in words[2::2] or b"timestamp" in words[2::2]
+            return b"finishedOn" in args[2::2] or b"timestamp" in args[2::2]
         case b"ZADD":
-            return words[1].endswith(b":repeat")
+            return args[1].endswith(b":repeat")
     return False
 
 
-def _event_of(words: Sequence[bytes]) -> bytes:
-    return words[words.index(b"event") + 1] if b"event" in words[:-1] else b""
+def _event_of(args: Sequence[bytes]) -> bytes:
+    return args[args.index(b"event") + 1] if b"event" in args[:-1] else b""
 
 
 class _Effects(Struct):
@@ -331,24 +331,24 @@ class _Effects(Struct):
     """The first suffix of each command."""
 
     @classmethod
-    def of(cls, writes: Iterable[Write]) -> "_Effects":
+    def from_writes(cls, writes: Iterable[Write]) -> "_Effects":
         effects = cls()
-        for _db, name, words in writes:
-            effects.keys.add(words[1])
+        for _db, name, args in writes:
+            effects.keys.add(args[1])
             if name in DELETES:
-                effects.deletes.append(words[1:])
+                effects.deletes.append(args[1:])
             elif name == b"XADD":
-                effects.events.add(_event_of(words))
-            elif name == b"ZREM" and words[1] == b"repeat":
-                effects.schedulers += len(words) - 2
-            elif name in _STATE_REMOVALS and classify(words[1]).role is Role.STATE:
+                effects.events.add(_event_of(args))
+            elif name == b"ZREM" and args[1] == b"repeat":
+                effects.schedulers += len(args) - 2
+            elif name in _STATE_REMOVALS and classify(args[1]).role is Role.STATE:
                 effects.removals.add(name)
         return effects
 
-    def deletion(self, db: int, base: bytes) -> Deletion | None:
+    def to_deletion(self, db: int, base: bytes) -> Deletion | None:
         suffixes = [suffix for keys in self.deletes for suffix in keys]
         jobs = sum(map(_is_job, suffixes))
-        if self._ends_obliterate(jobs):
+        if self._is_obliterate_end(jobs):
             return Deletion("obliterate", db, base, jobs)
         # Bull's `empty` deletes these lists first. The jobs follow in a second unit.
         if any(keys[:3] == [b"wait", b"paused", b"meta-paused"] for keys in self.deletes):
@@ -362,7 +362,7 @@ class _Effects(Struct):
             return Deletion("remove", db, base, jobs)
         # A script took jobs out of their states, but wrote no event.
         if self.schedulers or (jobs and self.removals):
-            return Deletion(self._silent_kind(jobs), db, base, jobs, may_be_batch=True)
+            return Deletion(self._infer_deletion_kind(jobs), db, base, jobs, may_be_batch=True)
         # Keys such as locks are deleted all the time.
         if not jobs and not any(map(_is_vital, suffixes)):
             return None
@@ -376,12 +376,12 @@ class _Effects(Struct):
         # A library call also removes each job from its state list, but a manual DEL may not.
         return kind != "del" and self.keys.isdisjoint(_UNFINISHED_KEYS)
 
-    def _ends_obliterate(self, jobs: int) -> bool:
+    def _is_obliterate_end(self, jobs: int) -> bool:
         if any(keys[:2] == [b"events", b"delay"] for keys in self.deletes):
             return True
         return [b"meta-paused"] in self.deletes and bool(jobs or [b"id"] in self.deletes)  # Bull
 
-    def _silent_kind(self, jobs: int) -> Kind:
+    def _infer_deletion_kind(self, jobs: int) -> Kind:
         """Infer whether a drain, a clean or a remove deleted jobs without emitting an event."""
         is_bullmq = any(keys[2:3] == [keys[0] + b":dependencies"] for keys in self.deletes)
         if is_bullmq or self.schedulers or b"LTRIM" in self.removals:
@@ -416,7 +416,7 @@ class _Group(Struct):
     took_unfinished: bool = False
     took_failed: bool = False
 
-    def takes(self, deletion: Deletion) -> bool:
+    def can_merge(self, deletion: Deletion) -> bool:
         """Return whether a deletion is another step of this event."""
         # An obliterate pauses the queue, and then deletes its jobs in batches.
         if self.pause:
@@ -465,8 +465,8 @@ def events(units: Iterable[Unit], detector: Detector) -> Iterator[Event]:
 def traces(units: Iterable[Unit], detector: Detector) -> Iterator[Trace]:
     """Yield a trace for each unit that deletes jobs, or pauses or resumes a queue."""
     for unit in units:
-        deletions = tuple(detector.deletions(unit))
-        pauses = () if deletions else tuple(detector.pauses(unit))
+        deletions = tuple(detector.find_deletions(unit))
+        pauses = () if deletions else tuple(detector.find_pauses(unit))
         if deletions or pauses:
             yield Trace(unit.history, unit.offset, unit.time_ms, deletions, pauses)
 
@@ -478,7 +478,7 @@ def grouped(found: Iterable[Trace]) -> Iterator[Event]:
     for unit in found:
         for deletion in unit.deletions:
             group = latest.get((deletion.db, deletion.base))
-            if group is None or group.has_ended(unit.time_ms) or not group.takes(deletion):
+            if group is None or group.has_ended(unit.time_ms) or not group.can_merge(deletion):
                 group = latest[deletion.db, deletion.base] = _Group(unit.time_ms)
                 pending.append(group)
             group.add(deletion, unit)

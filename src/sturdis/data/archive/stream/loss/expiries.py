@@ -45,24 +45,24 @@ class Expiries:
 
     def apply(self, write: Write) -> None:
         """Apply a replicated command to the expiries."""
-        db, name, words = write
+        db, name, args = write
         if name in DELETES or name in (b"PERSIST", b"RENAME"):
-            for key in words[1:]:
+            for key in args[1:]:
                 self._set(db, key, None)
         elif name == b"PEXPIREAT":
-            self._set(db, words[1], int(words[2]))
+            self._set(db, args[1], int(args[2]))
         elif name in _UNIT_MS:
-            self._set(db, words[1], self._start_ms + _UNIT_MS[name] * int(words[2]))
+            self._set(db, args[1], self._start_ms + _UNIT_MS[name] * int(args[2]))
         elif name == b"SET":
-            options = [word.upper() for word in words[3:]]
+            options = [arg.upper() for arg in args[3:]]
             if b"KEEPTTL" not in options:
-                self._set(db, words[1], self._expiry_in(options))
+                self._set(db, args[1], self._parse_expiry(options))
         elif name == b"FLUSHDB":
             self._run("DELETE FROM expiring WHERE db = ?", (db,))
         elif name in (b"FLUSHALL", b"SWAPDB"):
             self._run("DELETE FROM expiring")
 
-    def _expiry_in(self, options: Sequence[bytes]) -> int | None:
+    def _parse_expiry(self, options: Sequence[bytes]) -> int | None:
         for option, value in pairwise(options):
             if option in (b"PXAT", b"EXAT"):
                 return int(value) * (1000 if option == b"EXAT" else 1)

@@ -21,7 +21,7 @@ def is_quiet(event: Event, queue: Queue, expected: Expectations) -> bool:
         return False
     if not event.took_unfinished:
         return event.took_failed
-    return event.kind == "clean" or expected.excuses(event.kind, queue)
+    return event.kind == "clean" or expected.allows_deletion(event.kind, queue)
 
 
 def of_events(events: Iterable[Event], expected: Expectations) -> Iterator[QuietLoss]:

@@ -27,7 +27,7 @@ _Model = TypeVar("_Model", bound=Model)
 
 def snapshot_before(chain: Chain, offset: int) -> Place:
     """Return the last snapshot up to an offset; raise `IndexError` if there is none."""
-    return [place for place in chain.snapshots if place.offset <= offset][-1]
+    return [snapshot for snapshot in chain.snapshots if snapshot.offset <= offset][-1]
 
 
 class Replay(Generic[_Model]):
@@ -60,15 +60,17 @@ class Replay(Generic[_Model]):
         return self.model
 
     def _load(self) -> Iterator[Unit]:
-        store, chain, place = self._store, self._chain, self.place
-        record = segments.read_record(store, chain, place)
-        for db, key in snapshot_keys.keys(segments.read_snapshot(store, chain, place, record)):
+        store, chain, snapshot = self._store, self._chain, self.place
+        record = segments.read_record(store, chain, snapshot)
+        for db, key in snapshot_keys.keys(segments.read_snapshot(store, chain, snapshot, record)):
             self._checkpoint()
             self.model.load(db, key.name, key)
-        later = [entry for entry in chain.segments if entry.behind > place.number]
-        return self._units_of(segments.read_chained(store, chain, later, place.number, record.link))
+        later_segments = [entry for entry in chain.segments if entry.next_number > snapshot.number]
+        return self._iter_units(
+            segments.read_chained(store, chain, later_segments, snapshot.number, record.chain_end)
+        )
 
-    def _units_of(self, stream: Iterator[Segment]) -> Iterator[Unit]:
+    def _iter_units(self, stream: Iterator[Segment]) -> Iterator[Unit]:
         for segment in stream:
             self._checkpoint()
             yield from units(segment)

@@ -112,8 +112,8 @@ def save(store: Store, review: Review) -> None:
 
 def acceptance(chain: str, position: str, queue: Queue | None = None) -> str:
     """Return the name of the marker that acknowledges a loss, optionally for one queue."""
-    which = (queue.base, queue.db) if queue else ()
-    return f"{chain}/{layout.ACCEPTED}-{losses.digest(position, *which)}"
+    queue_key = (queue.base, queue.db) if queue else ()
+    return f"{chain}/{layout.ACCEPTED}-{losses.digest(position, *queue_key)}"
 
 
 class Acknowledged:
@@ -124,11 +124,11 @@ class Acknowledged:
         self._markers = {name for name, _size in store.objects(f"{chain}/{layout.ACCEPTED}")}
         self._expected = lease.expected(store)
 
-    def has(self, event: Event) -> bool:
+    def contains(self, event: Event) -> bool:
         """Return whether a single-queue deletion was acknowledged or is allowed by a rule."""
         queue = at_base(event.base, event.db or None)
         markers = {acceptance(self._chain, event.position, part) for part in (queue, None)}
-        is_expected = queue is not None and self._expected.excuses(event.kind, queue)
+        is_expected = queue is not None and self._expected.allows_deletion(event.kind, queue)
         return is_expected or not markers.isdisjoint(self._markers)
 
 
@@ -165,9 +165,9 @@ def update(
                 review.bases = set()
             if quiet and quiet.chain == chain.name and not review.losses:
                 review.bases |= quiet.bases
-                listed = chain.segments[-1].place.offset if chain.segments else 0
+                listed_offset = chain.segments[-1].place.offset if chain.segments else 0
                 if quiet.start <= review.offset:
-                    review.offset = max(review.offset, min(quiet.end, listed))
+                    review.offset = max(review.offset, min(quiet.end, listed_offset))
             with suppress_codes("archive.key"):  # `status` says which points lack their key
                 reader.read_stream()
     starts = {chain.name: chain.snapshots[0].offset for chain in chains}
@@ -198,8 +198,8 @@ def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bo
     # Earlier versions wrote this marker when the user acknowledged the loss, but also automatically
     # once the key count recovered. So it only counts as an acknowledgement if the count has not
     # recovered.
-    has_note = loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED}") == 0
-    if has_note and is_far_less(loss.most_keys, loss.keys_before):
+    has_marker = loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED}") == 0
+    if has_marker and is_far_less(loss.most_keys, loss.keys_before):
         _log_loss(loss, "closed, because it was acknowledged with an earlier release")
         return False
     missing = [lost for lost in loss.queues if lost.jobs]
@@ -209,7 +209,7 @@ def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bo
     for lost in missing:
         if acceptance(loss.chain, loss.position, lost.queue) in sizes:
             _log_loss(loss, f"acknowledged for {lost.queue}")
-        elif expected.excuses(loss.cause, lost.queue):
+        elif expected.allows_deletion(loss.cause, lost.queue):
             _log_loss(loss, f"allowed by a per-queue rule for {lost.queue}")
         else:
             unaccepted.append(lost)
@@ -261,7 +261,7 @@ class _Reader:
             self._replay.model.close()
         self._replay = None
 
-    def _census(self, offset: int) -> Census:
+    def _get_inventory_at(self, offset: int) -> Census:
         """Return the server's queues and jobs at an offset. Offsets must not decrease."""
         try:
             with _reading():
@@ -276,10 +276,10 @@ class _Reader:
             self.close()  # a later snapshot may be intact
             raise
 
-    def _missing(self) -> list[LostQueue]:
+    def _list_lost_queues(self) -> list[LostQueue]:
         return [queue for loss in self._review.losses for queue in loss.queues]
 
-    def _add(self, loss: Loss) -> None:
+    def _add_loss(self, loss: Loss) -> None:
         if not loss.queues and not loss.unknown:
             _log_loss(loss, "no loss, because no queue had jobs")
             return
@@ -288,7 +288,7 @@ class _Reader:
         if (loss.chain, loss.position, loss.unknown) not in recorded:
             self._review.losses.append(loss)
 
-    def _add_failed(self, loss: Loss, failed: Mapping[Queue, int]) -> None:
+    def _record_failed_job_loss(self, loss: Loss, failed: Mapping[Queue, int]) -> None:
         """Record a flush or restart as a quiet loss if it removed only failed jobs."""
         is_loss = any(
             other.position == loss.position and any(lost.jobs for lost in other.queues)
@@ -309,10 +309,10 @@ class _Reader:
         loss = Loss("restart", before.name, position, last.time_ms, self._chain.name)
         try:
             with _reading(), ExitStack() as stack:
-                after = self._census(first.offset)
-                for lost in self._missing():
-                    after.credit(lost)
-                self._describe(loss, before)
+                after = self._get_inventory_at(first.offset)
+                for lost in self._list_lost_queues():
+                    after.subtract_present_jobs(lost)
+                self._populate_gap_details(loss, before)
                 replay = Replay(self._store, before, loss.offset, Census(), self._checkpoint)
                 stack.callback(replay.model.close)
                 are_keys_jobs = self._compare(loss, replay.advance(loss.offset), after)
@@ -320,9 +320,9 @@ class _Reader:
                     self._review.explained.append(self._chain.name)
         except _UnreadableError as error:
             if not loss.position.startswith(self._chain.history):  # else it has not restarted
-                self._add(replace(loss, unknown=str(error)))
+                self._add_loss(replace(loss, unknown=str(error)))
 
-    def _describe(self, loss: Loss, before: Chain) -> None:
+    def _populate_gap_details(self, loss: Loss, before: Chain) -> None:
         store = self._store
         chain = self._chain
         if chain_end := segments.end_of(store, before):
@@ -342,7 +342,7 @@ class _Reader:
         comparisons = {queue: census.compare(queue, before, after, time_ms) for queue in queues}
         is_same_history = loss.position.startswith(self._chain.history)
         if not is_same_history:
-            self._judge_untraced(comparisons, before, after)
+            self._evaluate_eventless_queues(comparisons, before, after)
         verdicts = losses.judge(comparisons, is_same_history=is_same_history)
         has_older_events = "lost" in verdicts.values() and after.has_older_events(before)
         loss.came_back = losses.came_back(
@@ -358,28 +358,31 @@ class _Reader:
                 census.lost_jobs(queue, before, after, comparisons[queue]) for queue in matching
             )
             if missing := [lost_queue for lost_queue in lost if lost_queue.jobs]:
-                self._add(replace(loss, queues=missing, unknown=unknown))
-        gone = (queue for queue in queues if verdicts[queue] == "lost")
-        self._add_failed(loss, {queue: census.count_failed(queue, before, after) for queue in gone})
+                self._add_loss(replace(loss, queues=missing, unknown=unknown))
+        lost_queues = (queue for queue in queues if verdicts[queue] == "lost")
+        self._record_failed_job_loss(
+            loss, {queue: census.count_failed(queue, before, after) for queue in lost_queues}
+        )
         return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
 
-    def _judge_untraced(
+    def _evaluate_eventless_queues(
         self, comparisons: Mapping[Queue, losses.Comparison], before: Census, after: Census
     ) -> None:
         """Complete the comparisons of the queues without events after a restart."""
         first = self._chain.snapshots[0]
         record = segments.read_record(self._store, self._chain, first)
-        has_proof = any(
-            comparison.went_back and comparison.survivors for comparison in comparisons.values()
+        is_rollback_certain = any(
+            comparison.was_rolled_back and comparison.survivors
+            for comparison in comparisons.values()
         )
         for queue, comparison in comparisons.items():
             if comparison.events is not None or not comparison.gone:
                 continue
             census.locate_missing_jobs(queue, before, after, comparison, first.time_ms)
-            growth = after.counter(queue) - before.counter(queue)
+            growth = after.get_id_counter(queue) - before.get_id_counter(queue)
             has_kept_counter = isinstance(record.increments, int) and growth >= record.increments
             # The server was not rolled back, so the jobs have run or were cancelled.
-            if (record.from_aof is True or has_kept_counter) and not has_proof:
+            if (record.from_aof is True or has_kept_counter) and not is_rollback_certain:
                 comparison.lacks_newer_job = False
                 comparison.lacks_future_job = False
         cutoffs = [comparison.cutoff for comparison in comparisons.values() if comparison.cutoff]
@@ -402,7 +405,7 @@ class _Reader:
         objects = self._chain.segments
         start = max(0, sum(entry.place.offset <= review.offset for entry in objects) - 1)
         unread = replace(self._chain, segments=objects[start:])
-        self._detector.learn(review.bases)
+        self._detector.register_queues(review.bases)
         review.bases = self._detector.bases
         for segment in self._read(unread):
             if segment.head.end > review.offset:
@@ -416,7 +419,7 @@ class _Reader:
 
     def _read_segment(self, segment: Segment) -> None:
         body = segment.body
-        missing = self._missing()
+        missing = self._list_lost_queues()
         for loss in self._review.losses:
             loss.most_keys = max(loss.most_keys, segment.head.keys or 0)
         may_restore = bool(missing) and (
@@ -424,28 +427,28 @@ class _Reader:
         )
         if not (may_restore or self._detector.may_have_trace(body)):
             return
-        returns = _Returns(missing)
+        tracker = _Returns(missing)
         for unit in units(segment):
-            names = {name for _db, name, words in unit.writes if words[1:] != [OWN_FLUSH]}
+            names = {name for _db, name, args in unit.writes if args[1:] != [OWN_FLUSH]}
             if unit.offset < self._review.offset:
                 continue
             if b"SWAPDB" in names:  # a full restore, which flushes the data it replaced
                 self._read_swap(unit)
             elif not names.isdisjoint(_FLUSHES):
                 self._read_flush(unit)
-                returns = _Returns(self._missing())
+                tracker = _Returns(self._list_lost_queues())
             else:
                 if self._read_deletions(unit):
-                    returns = _Returns(self._missing())
-                returns.see(unit)
+                    tracker = _Returns(self._list_lost_queues())
+                tracker.process_unit(unit)
 
     def _read_swap(self, unit: Unit) -> None:
         with suppress(_UnreadableError), _reading():  # on error, the jobs still count as missing
-            for lost in self._missing():
-                self._census(unit.offset + 1).credit(lost)
+            for lost in self._list_lost_queues():
+                self._get_inventory_at(unit.offset + 1).subtract_present_jobs(lost)
 
     def _read_flush(self, unit: Unit) -> None:
-        flushed = {(name, db) for db, name, _words in unit.writes if name in _FLUSHES}
+        flushed = {(name, db) for db, name, _args in unit.writes if name in _FLUSHES}
         is_all = any(name == b"FLUSHALL" for name, _db in flushed)
         chain = self._chain.name
         cause = _FLUSHES[b"FLUSHALL" if is_all else b"FLUSHDB"]
@@ -453,7 +456,7 @@ class _Reader:
         failed = {}
         try:
             with _reading():
-                before = self._census(unit.offset)
+                before = self._get_inventory_at(unit.offset)
                 for queue in before.queues():
                     db = queue.db or 0
                     if (is_all or (b"FLUSHDB", db) in flushed) and db not in before.staging:
@@ -462,13 +465,13 @@ class _Reader:
         except _UnreadableError as error:
             loss.queues = []
             loss.unknown = str(error)
-        self._add(loss)
-        self._add_failed(loss, failed)
+        self._add_loss(loss)
+        self._record_failed_job_loss(loss, failed)
 
     def _read_deletions(self, unit: Unit) -> bool:
         """Add the unfinished jobs that a unit deletes; return whether there were any."""
         has_lost = False
-        for deletion in self._detector.deletions(unit):
+        for deletion in self._detector.find_deletions(unit):
             queue = at_base(deletion.base, deletion.db or None)
             if queue is None:
                 continue
@@ -477,14 +480,14 @@ class _Reader:
                     "%s: %s is deliberate, or took no unfinished job", queue, deletion.kind
                 )
                 continue
-            event = self._event_of(unit, deletion)
+            event = self._find_event(unit, deletion)
             cause = next((kind for kind in OF_ONE_QUEUE if kind == event.kind), None)
             if cause is None and deletion.kind == "clean":
                 logger.debug("%s: clean is deliberate, and not a step of an obliterate", queue)
                 continue
             cause = cause or "drain"
             # Checking this now saves a replay.
-            if self._expected.excuses(cause, queue):
+            if self._expected.allows_deletion(cause, queue):
                 logger.debug("%s: %s is allowed by a per-queue rule", queue, cause)
                 continue
             chain = self._chain.name
@@ -492,24 +495,24 @@ class _Reader:
             # An earlier step of this event could not be read, which is already reported.
             if any(old.unknown and old.position == loss.position for old in self._review.losses):
                 continue
-            writes = self._detector.by_queue(unit)[queue.db or 0, deletion.base]
+            writes = self._detector.group_by_queue(unit)[queue.db or 0, deletion.base]
             try:
                 with _reading():
-                    taken = _taken(self._census(unit.offset), queue, writes)
+                    deleted = _taken(self._get_inventory_at(unit.offset), queue, writes)
             except _UnreadableError as error:
-                self._add(replace(loss, unknown=str(error)))
+                self._add_loss(replace(loss, unknown=str(error)))
                 continue
-            if taken.jobs:
-                self._add_step(loss, taken, event.end)
+            if deleted.jobs:
+                self._merge_into_loss(loss, deleted, event.end)
                 has_lost = True
         return has_lost
 
-    def _event_of(self, unit: Unit, deletion: Deletion) -> Event:
+    def _find_event(self, unit: Unit, deletion: Deletion) -> Event:
         """Return the event, such as an obliterate, that a deletion is one step of."""
         if self._events is None:
             events: dict[tuple[int | None, bytes], list[Event]] = {}
             start = self._chain.snapshots[0].offset  # no restore reaches further back
-            traces = Index(self._store).traces(self._chain, self._read)
+            traces = Index(self._store).iter_traces(self._chain, self._read)
             for event in deletions.grouped(trace for trace in traces if trace.offset >= start):
                 if event.end >= unit.offset:
                     events.setdefault((event.db, event.base), []).append(event)
@@ -517,41 +520,41 @@ class _Reader:
         for event in self._events.get((deletion.db, deletion.base), ()):
             if event.offset <= unit.offset <= event.end:
                 return event
-        where = (unit.history, unit.offset, unit.time_ms)
-        return Event(deletion.kind, deletion.db, deletion.base, *where, end=unit.offset)
+        location = (unit.history, unit.offset, unit.time_ms)
+        return Event(deletion.kind, deletion.db, deletion.base, *location, end=unit.offset)
 
-    def _add_step(self, loss: Loss, taken: LostQueue, end: int) -> None:
+    def _merge_into_loss(self, loss: Loss, deleted: LostQueue, end: int) -> None:
         """Merge jobs into the loss of the same event, which spans `loss.offset` to `end`."""
         for earlier in self._review.losses:
-            is_of_call = earlier.chain == loss.chain and loss.offset <= earlier.offset <= end
-            if not is_of_call or earlier.unknown or earlier.cause not in OF_ONE_QUEUE:
+            is_same_event = earlier.chain == loss.chain and loss.offset <= earlier.offset <= end
+            if not is_same_event or earlier.unknown or earlier.cause not in OF_ONE_QUEUE:
                 continue
             for lost in earlier.queues:
-                if lost.queue == taken.queue:
-                    lost.by_id |= taken.by_id
-                    lost.schedulers |= taken.schedulers
+                if lost.queue == deleted.queue:
+                    lost.by_id |= deleted.by_id
+                    lost.schedulers |= deleted.schedulers
                     # Only its last step shows that it was an obliterate, which began with a pause.
                     earlier.cause = loss.cause
                     earlier.position = loss.position
                     earlier.time_ms = loss.time_ms
                     return
             if earlier.offset == loss.offset:  # one command has hit several queues
-                earlier.queues.append(taken)
+                earlier.queues.append(deleted)
                 return
-        self._review.losses.append(replace(loss, queues=[taken]))
+        self._review.losses.append(replace(loss, queues=[deleted]))
 
 
 def _taken(before: Census, queue: Queue, writes: Sequence[Write]) -> LostQueue:
     """Return the unfinished jobs that `writes` delete. Their keys are relative to the queue."""
-    taken = LostQueue(queue, has_older_marks=before.has_marks(queue))
+    deleted = LostQueue(queue, has_older_marks=before.has_marks(queue))
     if (queue.db or 0) in before.staging:
-        return taken
-    for _db, name, words in writes:
-        for suffix in words[1:] if name in DELETES else ():
-            job = before.job(queue, suffix)
+        return deleted
+    for _db, name, args in writes:
+        for suffix in args[1:] if name in DELETES else ():
+            job = before.get_job(queue, suffix)
             if job is not None and not job.is_finished:
-                taken.add_by_id(job.id, job.timestamp)
-    return taken
+                deleted.add_by_id(job.id, job.timestamp)
+    return deleted
 
 
 class _Returns:
@@ -563,23 +566,23 @@ class _Returns:
             self._missing.setdefault((lost.queue.db or 0, lost.queue.base), []).append(lost)
         self._owners = Owners(lost.queue for lost in missing)
 
-    def see(self, unit: Unit) -> None:
+    def process_unit(self, unit: Unit) -> None:
         writes = [write for write in unit.writes if write[1] in (b"HSET", b"HMSET", b"RESTORE")]
         for write in sorted(writes, key=lambda write: not write[2][1].endswith(MARKS)):
-            self._see(write)
+            self._process_write(write)
 
-    def _see(self, write: Write) -> None:
-        db, name, words = write
-        if (located := self._owners.locate(words[1])) is None:
+    def _process_write(self, write: Write) -> None:
+        db, name, args = write
+        if (located := self._owners.locate(args[1])) is None:
             return
         try:
-            fields = census.hash_fields(name, words)
+            fields = census.hash_fields(name, args)
         except (ValueError, IndexError):  # the payload of a newer server
             return
         queue, suffix = located
         timestamp = census.timestamp_of(fields)
         for lost in self._missing.get((db, queue.base), ()):
             if suffix == MARKS:
-                lost.see_marks(fields.items())
+                lost.apply_restore_markers(fields.items())
             elif timestamp is not None:
-                lost.see(suffix, timestamp)
+                lost.mark_present(suffix, timestamp)

@@ -90,13 +90,13 @@ class Shrinkage(Struct, frozen=True):
         if not self.queues:
             return f"the server may have lost jobs in {event}: {self.unknown}"
         count = sum(missing.jobs for missing in self.queues)
-        names = units.listed([missing.name.short for missing in self.queues], 5)
+        names = units.listed([missing.name.short_name for missing in self.queues], 5)
         jobs = f"{units.counted(count, 'job')} of {names}"
         if self.unknown:
             return f"the server may have lost {jobs} in {event}: {self.unknown}"
         return f"the server has lost {jobs} in {event}"
 
-    def advice(self, store: str, target: str = "TARGET", options: Sequence[str] = ()) -> str:
+    def format_advice(self, store: str, target: str = "TARGET", options: Sequence[str] = ()) -> str:
         """Return the commands that restore what is missing, or accept its loss."""
         accept = losses.accept_command(store, self.position, (), target)
         if self.held_chain and not self.unknown:
@@ -109,10 +109,10 @@ class Shrinkage(Struct, frozen=True):
         restore = PLAIN.sturdis("restore", store, "--to", self.position, "--dry-run")
         return losses.alternatives(restore, accept)
 
-    def notice(self, store: str, target: str, options: Sequence[str] = ()) -> Shrunk:
+    def to_notice(self, store: str, target: str, options: Sequence[str] = ()) -> Shrunk:
         """Return the notice with which an archiver reports this loss."""
         why = "the latest restore point does not have this data. The earlier points are not pruned"
-        return Shrunk(str(self), why, self.advice(store, target, options))
+        return Shrunk(str(self), why, self.format_advice(store, target, options))
 
 
 def find(store: Store, chains: Sequence[Chain]) -> Shrinkage | None:
@@ -121,16 +121,12 @@ def find(store: Store, chains: Sequence[Chain]) -> Shrinkage | None:
     Raises:
         ArchiveError: `archive.store`.
     """
-    later = [chain.name for chain in chains if chain.snapshots][1:]
-    if not later:
+    later_names = [chain.name for chain in chains if chain.snapshots][1:]
+    if not later_names:
         return None
-    shrinkages = listed(store, chains, reviewed(store))
-    certain = [
-        shrinkage
-        for shrinkage in shrinkages
-        if shrinkage.cause == "restart" and not shrinkage.unknown
-    ]
-    return next((shrinkage for shrinkage in reversed(certain) if shrinkage.chain in later), None)
+    data_losses = listed(store, chains, reviewed(store))
+    confirmed = [loss for loss in data_losses if loss.cause == "restart" and not loss.unknown]
+    return next((loss for loss in reversed(confirmed) if loss.chain in later_names), None)
 
 
 def restarts_with_less(store: Store, chains: Sequence[Chain]) -> list[Chain]:
@@ -171,8 +167,8 @@ def listed(store: Store, chains: Sequence[Chain], seen: Review) -> list[Shrinkag
     Raises:
         ArchiveError: `archive.store`.
     """
-    shrinkages = [*of_keys(store, chains, seen.explained), *map(of_jobs, seen.losses)]
-    return sorted(shrinkages, key=lambda shrinkage: shrinkage.time_ms)
+    data_losses = [*of_keys(store, chains, seen.explained), *map(of_jobs, seen.losses)]
+    return sorted(data_losses, key=lambda loss: loss.time_ms)
 
 
 def of_jobs(loss: Loss) -> Shrinkage:
@@ -196,21 +192,25 @@ def of_keys(store: Store, chains: Sequence[Chain], skipped: Collection[str]) -> 
     complete = [chain for chain in chains if chain.snapshots][-MOST_CHAINS:]
     if all(chain.name in skipped for chain in complete[1:]):
         return
-    most_since, later = 0, None
+    max_later_keys, next_chain = 0, None
     for chain in reversed(complete):
         try:
             keys, is_at_end = keys_at_end(store, chain)
-            if later is not None and later.name not in skipped and is_far_less(most_since, keys):
-                after = segments.read_record(store, later, later.snapshots[0]).keys
+            if (
+                next_chain is not None
+                and next_chain.name not in skipped
+                and is_far_less(max_later_keys, keys)
+            ):
+                after = segments.read_record(store, next_chain, next_chain.snapshots[0]).keys
                 # An outdated count is inconclusive if the server still has some keys.
                 is_loss = is_far_less(after, keys) and (is_at_end or not after)
-                if is_loss and not stores.exists(store, _acceptance(later.name)):
-                    yield Shrinkage(later.name, keys, after, *_end(store, chain))
+                if is_loss and not stores.exists(store, _acceptance(next_chain.name)):
+                    yield Shrinkage(next_chain.name, keys, after, *_end(store, chain))
         except ArchiveError as error:
             if error.code not in UNREADABLE:  # `status` and `verify` report those
                 raise
             keys = 0
-        most_since, later = max(most_since, keys), chain
+        max_later_keys, next_chain = max(max_later_keys, keys), chain
 
 
 def accept(store: Store, found: Shrinkage, queues: Collection[Queue] = ()) -> None:

@@ -30,18 +30,18 @@ class Key:
         self.name, self.kind = record.key or b"", record.kind
 
     @classmethod
-    def of_dump(cls, payload: bytes) -> "Key":
+    def from_dump(cls, payload: bytes) -> "Key":
         """Parse the payload of a RESTORE command, which does not include the key name."""
         version = int.from_bytes(payload[-10:-8], "little")
         header = b"VALKEY%03d" % version if version >= _FIRST_OF_VALKEY else b"REDIS%04d" % version
-        return cls.of_file(header + payload[:1] + b"\x01k" + payload[1:-10])
+        return cls.from_rdb(header + payload[:1] + b"\x01k" + payload[1:-10])
 
     @classmethod
-    def of_file(cls, data: bytes) -> "Key":
-        """Return the key that `as_file` has encoded."""
+    def from_rdb(cls, data: bytes) -> "Key":
+        """Return the key that `to_rdb` has encoded."""
         return cls(data, records.read(data, records.HEADER_BYTES))
 
-    def as_file(self) -> bytes:
+    def to_rdb(self) -> bytes:
         """Return an RDB of this key alone, which must not use a hash template."""
         record = self._record
         return self._data[: records.HEADER_BYTES] + self._data[record.start : record.end]
@@ -64,9 +64,11 @@ class Key:
             elements = values.elements(data, record)
             return dict(zip(elements, elements, strict=True))
         fields = {}  # the data of a job is large, and need not be decompressed
-        for name_at, value_at in zip(record.strings[::2], record.strings[1::2], strict=True):
-            if (name := records.string(data, name_at)[0]) in wanted:
-                fields[name] = records.string(data, value_at)[0]
+        for name_offset, value_offset in zip(
+            record.strings[::2], record.strings[1::2], strict=True
+        ):
+            if (name := records.string(data, name_offset)[0]) in wanted:
+                fields[name] = records.string(data, value_offset)[0]
         return fields
 
     def elements(self) -> Iterator[bytes]:
@@ -75,25 +77,25 @@ class Key:
 
     def scores(self) -> Iterator[tuple[bytes, float]]:
         """Yield the members of a sorted set with their scores."""
-        for at in self._record.strings:
-            text, end = records.string(self._data, at)
+        for offset in self._record.strings:
+            text, end = records.string(self._data, offset)
             if self.kind == layouts.SORTED_SET:
                 yield text, struct.unpack_from("<d", self._data, end)[0]
             else:
-                words = (
+                items = (
                     packed.ziplist(text)
                     if self.kind == _ZIPPED_SORTED_SET
                     else packed.listpack(text)
                 )
-                yield from zip(words[::2], map(float, words[1::2]), strict=True)
+                yield from zip(items[::2], map(float, items[1::2]), strict=True)
 
     def stream_state(self) -> tuple[EventId, bool]:
         """Return the last id of a stream, and whether it is known to have all its entries."""
         data, version = self._data, layouts.STREAMS[self.kind]
-        at = layouts.skip_counted(data, self._record.value, [], each=2)
+        offset = layouts.skip_counted(data, self._record.value, [], each=2)
         numbers = []
         for _number in range(3 if version == 1 else 8):
-            number, at = records.length(data, at)
+            number, offset = records.length(data, offset)
             numbers.append(number)
         length, last, ever_added = numbers[0], tuple(numbers[1:3]), numbers[7:]
         return last, ever_added == [length]
@@ -102,31 +104,31 @@ class Key:
         """Yield a stream's entries, starting with the listpack node that covers the id `since`."""
         data, strings = self._data, self._record.strings
         count, _end = records.length(data, self._record.value)
-        names = [records.string(data, at)[0] for at in strings[: 2 * count : 2]]
-        firsts = [
+        names = [records.string(data, offset)[0] for offset in strings[: 2 * count : 2]]
+        first_ids = [
             (int.from_bytes(name[:8], "big"), int.from_bytes(name[8:], "big")) for name in names
         ]
-        start = max(0, sum(first <= since for first in firsts) - 1)
+        start = max(0, sum(first <= since for first in first_ids) - 1)
         for node in range(start, count):
             listpack = packed.listpack(records.string(data, strings[2 * node + 1])[0])
-            yield from _node_entries(firsts[node], listpack)
+            yield from _node_entries(first_ids[node], listpack)
 
 
 def _node_entries(
     first: EventId, listpack: list[bytes]
 ) -> Iterator[tuple[EventId, Mapping[bytes, bytes]]]:
     """Yield the entries of a node, as `streamAppendItem` in t_stream.c lays them out."""
-    words = iter(listpack[3:])
-    usual = list(islice(words, int(listpack[2]) + 1))[:-1]
-    for flags in map(int, words):
-        ms, sequence = map(int, islice(words, 2))
+    items = iter(listpack[3:])
+    shared_fields = list(islice(items, int(listpack[2]) + 1))[:-1]
+    for flags in map(int, items):
+        ms, sequence = map(int, islice(items, 2))
         if flags & _SAME_FIELDS:
-            fields = dict(zip(usual, islice(words, len(usual)), strict=True))
+            fields = dict(zip(shared_fields, islice(items, len(shared_fields)), strict=True))
         else:
-            (count,) = islice(words, 1)
-            pairs = islice(words, 2 * int(count))
+            (count,) = islice(items, 1)
+            pairs = islice(items, 2 * int(count))
             fields = dict(zip(pairs, pairs, strict=True))
-        next(words, None)  # the entry's length, for walking backwards
+        next(items, None)  # the entry's length, for walking backwards
         if not flags & _DELETED:
             yield (first[0] + ms, first[1] + sequence), fields
 
@@ -140,21 +142,21 @@ def keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, Key]]:
     source = iter(chunks)
     data = _take(source, records.HEADER_BYTES)
     head = data[: records.HEADER_BYTES]  # with the hash templates, which every window needs
-    reader, at, db = Reader(data), len(head), 0
+    reader, offset, db = Reader(data), len(head), 0
     while True:
         try:
-            record = reader.read(at)
+            record = reader.read(offset)
         except RecordError as error:  # most likely, the window ends within it
             if isinstance(error, UnknownTypeError):
                 raise
-            if len(data) - at > LARGEST_KEY:
-                raise RecordError(at, "a key is too large to be read") from None
-            if not (more := _take(source, min(len(data) - at, LARGEST_KEY // 4))):
+            if len(data) - offset > LARGEST_KEY:
+                raise RecordError(offset, "a key is too large to be read") from None
+            if not (chunk := _take(source, min(len(data) - offset, LARGEST_KEY // 4))):
                 raise
-            data = b"".join((head, memoryview(data)[at:], more))
-            reader, at = Reader(data), len(head)
+            data = b"".join((head, memoryview(data)[offset:], chunk))
+            reader, offset = Reader(data), len(head)
             continue
-        at = record.end
+        offset = record.end
         if record.key is not None:
             yield db, Key(data, record)
         elif record.kind == records.SELECTDB:
@@ -168,8 +170,8 @@ def keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, Key]]:
 
 def _take(source: Iterator[bytes], size: int) -> bytes:
     """Return the next chunks, more than `size` bytes unless the source ends."""
-    taken = []
+    chunks = []
     while size >= 0 and (chunk := next(source, None)) is not None:
-        taken.append(chunk)
+        chunks.append(chunk)
         size -= len(chunk)
-    return b"".join(taken)
+    return b"".join(chunks)

@@ -35,7 +35,7 @@ class _SortedSet:
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._scores)
 
-    def change(self, name: bytes, values: Sequence[bytes]) -> bool:
+    def apply_command(self, name: bytes, values: Sequence[bytes]) -> bool:
         """Apply a command, and return whether its result is known."""
         ranked = self._ranked
         match name:
@@ -49,17 +49,17 @@ class _SortedSet:
                 self._remove(values)
                 return True
             case b"ZPOPMIN":
-                gone = ranked[: int(values[0]) if values else 1]
+                removed = ranked[: int(values[0]) if values else 1]
             case b"ZREMRANGEBYRANK":
-                gone = ranked[int(values[0]) : int(values[1]) + 1 or None]
+                removed = ranked[int(values[0]) : int(values[1]) + 1 or None]
             case b"ZREMRANGEBYSCORE" if b"(" not in b"".join(values):
                 low, high = map(float, values)
-                gone = ranked[
+                removed = ranked[
                     bisect_left(ranked, low, key=_score) : bisect(ranked, high, key=_score)
                 ]
             case _:
                 return False
-        self._remove([job for _score_of_job, job in gone])
+        self._remove([job for _job_score, job in removed])
         return True
 
     def _remove(self, ids: Iterable[bytes]) -> None:
@@ -81,7 +81,7 @@ class StateKeys:
         self._keys: dict[_Name, _Ids | None] = {}
         self._added = 0
 
-    def jobs(self, db: int, key: bytes) -> int | None:
+    def count_jobs(self, db: int, key: bytes) -> int | None:
         """Return the number of jobs in a key; None if unknown."""
         ids = self._keys.get((db, key), ())
         return None if ids is None else sum(not is_marker(job) for job in ids)
@@ -95,57 +95,57 @@ class StateKeys:
             else:
                 ids = _SortedSet(islice(key.scores(), MOST_IDS + 1))
             self._keys[db, name] = ids
-            self._grow(len(ids))
+            self._enforce_memory_limit(len(ids))
 
     def apply(self, write: Write) -> None:
         """Apply a replicated command."""
-        db, name, words = write
+        db, name, args = write
         if name in (b"FLUSHALL", b"FLUSHDB"):
             surviving = (
                 location for location in self._keys if name == b"FLUSHDB" and location[0] != db
             )
             self._keys = {location: self._keys[location] for location in surviving}
         elif name == b"SWAPDB":
-            swapped = {int(words[1]): int(words[2]), int(words[2]): int(words[1])}
+            swapped = {int(args[1]): int(args[2]), int(args[2]): int(args[1])}
             self._keys = {
                 (swapped.get(key_db, key_db), key): ids for (key_db, key), ids in self._keys.items()
             }
-        elif keys := [(db, key) for key in keys_of(name, words) if key.endswith(_ENDINGS)]:
-            if not self._change(db, name, words):
+        elif keys := [(db, key) for key in keys_of(name, args) if key.endswith(_ENDINGS)]:
+            if not self._apply_command(db, name, args):
                 self._keys.update(dict.fromkeys(keys))
-            self._grow(len(words))
+            self._enforce_memory_limit(len(args))
 
-    def _change(self, db: int, name: bytes, words: Sequence[bytes]) -> bool:
+    def _apply_command(self, db: int, name: bytes, args: Sequence[bytes]) -> bool:
         """Apply a command, and return whether its result is known."""
         if name in DELETES:
-            for key in words[1:]:
+            for key in args[1:]:
                 self._keys.pop((db, key), None)
         elif name == b"RESTORE":
-            self.load(db, words[1], Key.of_dump(words[3]))
+            self.load(db, args[1], Key.from_dump(args[3]))
         elif name in (b"RENAME", b"RENAMENX"):
-            moved = self._keys.pop((db, words[1]), None)
-            if words[2].endswith(_ENDINGS):
-                self._keys[db, words[2]] = moved
+            moved = self._keys.pop((db, args[1]), None)
+            if args[2].endswith(_ENDINGS):
+                self._keys[db, args[2]] = moved
         elif name in (b"LMOVE", b"RPOPLPUSH"):
-            self._move(db, words)
+            self._move(db, args)
         elif name not in _HARMLESS:
-            if (db, words[1]) not in self._keys:
-                self._keys[db, words[1]] = _SortedSet() if name.startswith(b"Z") else deque()
-            if isinstance(ids := self._keys[db, words[1]], _SortedSet):
-                return ids.change(name, words[2:])
-            return ids is not None and _change_list(ids, name, words[2:])
+            if (db, args[1]) not in self._keys:
+                self._keys[db, args[1]] = _SortedSet() if name.startswith(b"Z") else deque()
+            if isinstance(ids := self._keys[db, args[1]], _SortedSet):
+                return ids.apply_command(name, args[2:])
+            return ids is not None and _change_list(ids, name, args[2:])
         return True
 
-    def _move(self, db: int, words: Sequence[bytes]) -> None:
-        source, ends = self._keys.get((db, words[1])), [word.upper() for word in words[3:]]
+    def _move(self, db: int, args: Sequence[bytes]) -> None:
+        source, ends = self._keys.get((db, args[1])), [arg.upper() for arg in args[3:]]
         job = b"?"  # one job enters the other list, even if it is not known which
         if isinstance(source, deque) and source:
             job = source.popleft() if ends[:1] == [b"LEFT"] else source.pop()
-        if words[2].endswith(_ENDINGS):
+        if args[2].endswith(_ENDINGS):
             push = b"RPUSH" if ends[1:] == [b"RIGHT"] else b"LPUSH"
-            self._change(db, push, (push, words[2], job))
+            self._apply_command(db, push, (push, args[2], job))
 
-    def _grow(self, ids: int) -> None:
+    def _enforce_memory_limit(self, ids: int) -> None:
         self._added += ids
         if self._added >= MOST_IDS // 10:
             self._added = 0
@@ -180,14 +180,14 @@ def _change_list(ids: deque[bytes], name: bytes, values: Sequence[bytes]) -> boo
     return True
 
 
-def _remove(ids: deque[bytes], most: int, job: bytes) -> bool:
+def _remove(ids: deque[bytes], count: int, job: bytes) -> bool:
     """Apply LREM, and return whether it removed anything, as a replicated LREM must have."""
     before = len(ids)
-    if most < 0:
+    if count < 0:
         ids.reverse()
     with suppress(ValueError):
-        for _removal in range(abs(most) or before):
+        for _removal in range(abs(count) or before):
             ids.remove(job)
-    if most < 0:
+    if count < 0:
         ids.reverse()
     return len(ids) < before

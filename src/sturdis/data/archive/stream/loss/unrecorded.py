@@ -56,8 +56,8 @@ class _LiveCensus(Census):
             self._set_part(db, queue.key(b"id"), counter)
         if has_meta:
             self._set_part(db, queue.key(b"meta"), b"")
-        words = [*map(to_bytes, marks)]
-        self._set_fields(db, queue.key(MARKS), dict(zip(words[::2], words[1::2], strict=True)))
+        values = [*map(to_bytes, marks)]
+        self._set_fields(db, queue.key(MARKS), dict(zip(values[::2], values[1::2], strict=True)))
 
     def events_since(self, queue: Queue, since: EventId) -> Events:
         """See `Census.events_since`. Events are read after the jobs, so they cover every run."""
@@ -67,9 +67,9 @@ class _LiveCensus(Census):
             last = events.extent(link, queue).last
             if order(last) <= since:
                 return Events(has_entry=order(last) == since)
-            later = events.read_range(link, queue, "XRANGE", start, last)
+            new_events = events.read_range(link, queue, "XRANGE", start, last)
             entries: list[tuple[EventId, Mapping[bytes, bytes]]] = [
-                (order(event.id), event.fields) for event in later
+                (order(event.id), event.fields) for event in new_events
             ]
             # Read again, since the stream is trimmed while it is read.
             extent = events.extent(link, queue)
@@ -106,7 +106,7 @@ def _compare(store: Store, chain: Chain, link: Link) -> Iterator[tuple[Cause, Lo
                 continue
             after.read_queue(queue, (job for job in before.jobs(queue) if not job.is_finished))
             comparison = census.compare(queue, before, after, clock.now_ms())
-            if not (comparison.was_drained or comparison.went_back):
+            if not (comparison.was_drained or comparison.was_rolled_back):
                 continue
             lost = census.lost_jobs(queue, before, after, comparison)
             if lost.schedulers and _has_schedulers(link, queue, len(lost.schedulers)):

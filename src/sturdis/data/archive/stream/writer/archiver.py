@@ -121,7 +121,7 @@ class Archiver:
         self.chain_watch: ChainWatch | None = None
         self.losses = LossWatch(store)
         self.indexer = Indexer(store, self.losses)
-        self.lease = Lease(store, self._is_able, tell, expect)
+        self.lease = Lease(store, self._can_keep_lease, tell, expect)
         self.stamps = Stamps()
         self.proof_seconds: float | None = None
         """Seconds between the scheduled test restores; None if there are none."""
@@ -138,15 +138,15 @@ class Archiver:
     def is_healthy(self) -> bool:
         """Whether replication is running, with no known problem in the store or chain."""
         watch = self.chain_watch
-        is_intact = watch is not None and watch.is_reachable and self.losses.is_well
+        is_intact = watch is not None and watch.is_reachable and self.losses.is_healthy
         is_following = self.stored is not None and self._failures < TOLD_FAILURE
         return is_following and is_intact and not self.is_unproven
 
-    def promise(self, chain: str) -> None:
+    def publish_schedule(self, chain: str) -> None:
         """Publish this archiver's chain, schedule and retention for `status` to check."""
-        self.lease.promise(chain, self.every, self.proof_seconds, self.keep)
+        self.lease.publish_schedule(chain, self.every, self.proof_seconds, self.keep)
 
-    def _is_able(self) -> bool:
+    def _can_keep_lease(self) -> bool:
         since = self._failing_since
         return since is None or time.monotonic() - since < YIELD_SECONDS
 
@@ -209,16 +209,24 @@ class Archiver:
             position = None
         if position is not None and not has_new_keys:
             self.chain_watch = ChainWatch(
-                self.store, chains[-1], self.watch, self.losses.look, self.losses.keep_up
+                self.store,
+                chains[-1],
+                self.watch,
+                self.losses.start_review,
+                self.losses.try_advance,
             )
-        places = (chain.last.time_ms for chain in chains if chain.snapshots)
-        ends = (*places, *(chain.begun_ms for chain in chains), position.time_ms if position else 0)
+        last_times = (chain.last.time_ms for chain in chains if chain.snapshots)
+        ends = (
+            *last_times,
+            *(chain.started_ms for chain in chains),
+            position.time_ms if position else 0,
+        )
         self.stamps.last_ms = max(ends)
         if not is_guarded(self.store):
             self.tell(Unguarded(str(self.store)))
         return None if has_new_keys else position
 
-    def keep_running(self, stop: Event) -> None:
+    def run_with_retries(self, stop: Event) -> None:
         """Like `run`, but also retry transient errors at the start.
 
         Raises:
@@ -254,21 +262,21 @@ class Archiver:
         """
         logger.debug("retrying replication after %s", error)
         if error.code == "archive.no_room":
-            self._report_no_room(error)
+            self._report_low_memory(error)
             return pause
         if is_urgent or error.code == "archive.damaged":
             self._failures = max(self._failures, TOLD_FAILURE - 1)  # report at once
-        self.trouble(error.what, error.why)
+        self.record_failure(error.what, error.why)
         return RETRY_SECONDS[0] if error.code == "target.unreachable" else pause
 
-    def _report_no_room(self, error: SturdisError) -> None:
+    def _report_low_memory(self, error: SturdisError) -> None:
         """Report the fix once, even if the restart that preceded it was already reported."""
         if _NO_ROOM not in self._reported:
             self._reported.add(_NO_ROOM)
             self._failures = TOLD_FAILURE - 1
-        self.trouble(error.what, f"{error.why}. To resume the backup, {error.do}")
+        self.record_failure(error.what, f"{error.why}. To resume the backup, {error.do}")
 
-    def trouble(self, what: str, why: str) -> None:
+    def record_failure(self, what: str, why: str) -> None:
         """Count a failure, and report it after `TOLD_FAILURE` consecutive failures."""
         self._failures += 1
         self._failing_since = self._failing_since or time.monotonic()
@@ -279,9 +287,9 @@ class Archiver:
         """Report immediately that the backup is lagging, unless already reported."""
         if self._failures < TOLD_FAILURE:
             self._failures = TOLD_FAILURE - 1
-            self.trouble(what, why)
+            self.record_failure(what, why)
 
-    def well(self, notice: Notice) -> None:
+    def report_progress(self, notice: Notice) -> None:
         """Report progress, and the recovery if a failure was reported before."""
         self.tell(notice)
         if self._failures >= TOLD_FAILURE and self._failing_since is not None:
@@ -295,7 +303,7 @@ class Archiver:
             self._has_warned_of_snapshot = True
             self.tell(risk.to_notice())
 
-    def report_shrinkage(self, found: Shrinkage | None) -> None:
+    def report_data_loss(self, found: Shrinkage | None) -> None:
         """Report each loss of jobs or keys once."""
         if (
             found
@@ -304,7 +312,7 @@ class Archiver:
             self._reported.add(name)
             server = self.recorded_as or str(self.address.without_login())
             advice = self._advice or Advice(str(self.store), server)
-            self.tell(found.notice(advice.store, advice.target, advice.options))
+            self.tell(found.to_notice(advice.store, advice.target, advice.options))
 
 
 @contextmanager
@@ -314,7 +322,7 @@ def beside(archiver: Archiver) -> Iterator[None]:
 
     def run() -> None:
         try:
-            archiver.keep_running(stop)
+            archiver.run_with_retries(stop)
         except SturdisError as error:
             archiver.tell(Failed(error.what, error.why, error.do))
 

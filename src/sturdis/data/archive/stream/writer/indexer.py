@@ -99,25 +99,25 @@ class Indexer:
             try:
                 with suppress(_StoppedError):
                     while self._waiting:
-                        self._take(*self._waiting.popleft())
-                    self._take_overflow()
-                    self._count()
-                self._save_after(LEAST_BYTES if self._stop.is_set() else SAVE_BYTES)
+                        self._process_segment(*self._waiting.popleft())
+                    self._process_overflow()
+                    self._count_deleted_jobs()
+                self._save_if_due(LEAST_BYTES if self._stop.is_set() else SAVE_BYTES)
             except SturdisError:  # the archiver reports a store that fails
                 logger.debug("retrying the index of deletions in %.0fs", RETRY_SECONDS)
                 is_last = self._stop.wait(RETRY_SECONDS)
 
-    def _take_overflow(self) -> None:
+    def _process_overflow(self) -> None:
         try:
             newest = self._overflow.pop()
         except IndexError:
             return
-        self._take(*newest)
+        self._process_segment(*newest)
 
-    def _take(self, chain: str, content: bytes) -> None:
+    def _process_segment(self, chain: str, content: bytes) -> None:
         for _line, head, body in layout.split_stream(chain, segments.decompress(chain, (content,))):
             if chain != self._chain:
-                self._save_after(LEAST_BYTES)
+                self._save_if_due(LEAST_BYTES)
                 self._open(chain, head.start if head.number == 1 else 0)
             if self._part.end < head.start:
                 self._catch_up()
@@ -132,15 +132,15 @@ class Indexer:
         self._chain, self._part = chain, last or Part(start=start, end=start)
         self._saved_end, self._counted_to, self._removing = self._part.end, 0, set()
         self._detector = Detector()
-        self._detector.learn(base for base, _since in self._part.bases)
+        self._detector.register_queues(base for base, _since in self._part.bases)
 
-    def _listed(self) -> Chain:
+    def _load_chain(self) -> Chain:
         chains = layout.chains(self._store.objects(f"{self._chain}/"))
         return chains[0] if chains else Chain(self._chain, (), ())
 
     def _catch_up(self) -> None:
         """Index what was stored before this process began, or while the thread was busy."""
-        unread = accident_index.between(self._listed(), self._part.end)
+        unread = accident_index.between(self._load_chain(), self._part.end)
         for stored in unread.segments:  # one at a time: reading ahead would take memory
             for segment in segments.read_intact(self._store, replace(unread, segments=(stored,))):
                 self._checkpoint()
@@ -149,7 +149,7 @@ class Indexer:
     def _index(self, segment: Segment) -> None:
         head = segment.head
         if head.start > self._part.end or len(self._part.traces) >= MOST_TRACES:
-            self._save_after(1)
+            self._save_if_due(1)
             start = self._saved_end = max(head.start, self._part.end)
             self._part = Part(start=start, end=start, bases=self._part.bases)
             self._removing.clear()
@@ -167,17 +167,17 @@ class Indexer:
             ),
         )
         part.traces += (
-            trace for trace in traces if trace.offset >= part.end and self._matters(trace)
+            trace for trace in traces if trace.offset >= part.end and self._should_index(trace)
         )
         if len(self._detector.bases) > len(part.bases):
             new = self._detector.bases - {base for base, _since in part.bases}
             part.bases = [*part.bases, *((base, head.end) for base in sorted(new))]
-        prefixes = {*part.prefixes, *self._detector.take_other_prefixes()}
+        prefixes = {*part.prefixes, *self._detector.pop_unknown_prefixes()}
         part.prefixes = sorted(prefixes) if len(prefixes) <= MOST_PREFIXES else [ANY_PREFIX]
         part.end = head.end
         self._unsaved_segments += 1
 
-    def _matters(self, trace: Trace) -> bool:
+    def _should_index(self, trace: Trace) -> bool:
         """Return False for a repeated removal of single jobs, which the index can omit."""
         removed = {
             (deletion.db, deletion.base)
@@ -192,20 +192,20 @@ class Indexer:
         self._removing |= removed
         return True
 
-    def _count(self) -> None:
+    def _count_deleted_jobs(self) -> None:
         """Count the jobs of deleted states and databases now, so that no search has to."""
-        traces, began = self._part.traces, time.monotonic()
+        traces, started_at = self._part.traces, time.monotonic()
         due = [
             index
             for index, trace in enumerate(traces)
             if trace.offset >= self._counted_to
             and any(deletion.listed is None for deletion in trace.deletions)
         ]
-        if not due or began < self._count_at:
+        if not due or started_at < self._count_at:
             return
         self._checkpoint()
-        self._save_after(LEAST_BYTES)  # save first, since a replay is slow
-        chain = self._listed()
+        self._save_if_due(LEAST_BYTES)  # save first, since a replay is slow
+        chain = self._load_chain()
         with closing(Counter(self._store, chain, self._checkpoint)) as counter:
             for index in due:
                 counted = (
@@ -217,11 +217,14 @@ class Indexer:
                 traces[index] = replace(traces[index], deletions=tuple(counted))
         self._counted_to = self._part.end
         # Some applications flush a cache all day.
-        took, listing = time.monotonic() - began, SECONDS_FOR_AN_OBJECT * len(chain.segments)
-        self._count_at = time.monotonic() + max(COUNTING_REST * took, listing)
-        self._save_after(0)
+        elapsed, listing_seconds = (
+            time.monotonic() - started_at,
+            SECONDS_FOR_AN_OBJECT * len(chain.segments),
+        )
+        self._count_at = time.monotonic() + max(COUNTING_REST * elapsed, listing_seconds)
+        self._save_if_due(0)
 
-    def _save_after(self, size: int) -> None:
+    def _save_if_due(self, size: int) -> None:
         """Save the index if `size` bytes, or `SAVE_SEGMENTS` segments, are unsaved."""
         unsaved = self._part.end - self._saved_end
         if self._chain and (unsaved >= size or self._unsaved_segments >= SAVE_SEGMENTS):

@@ -58,7 +58,7 @@ class ChainWatch:
         self._seconds = seconds
         self._list_at = self._may_list_at = 0.0
         self._snapshot_found_at = -math.inf
-        self._listed, self._keep_up = listed, keep_up
+        self._on_listing, self._keep_up = listed, keep_up
         self.is_reachable = True
         """Whether the store answered the last periodic check."""
 
@@ -82,7 +82,7 @@ class ChainWatch:
             now = time.monotonic()
             is_due = now >= self._list_at or (now >= self._may_list_at and not self._keep_up())
             if is_due or self._may_be_damaged(now):
-                self._listed(self._require_complete(number))
+                self._on_listing(self._require_complete(number))
         except ArchiveError as error:
             if error.code == "archive.damaged":
                 raise
@@ -96,8 +96,8 @@ class ChainWatch:
         return not has_snapshot or damage.is_marked(self._store, self.chain)
 
     def _has_snapshot(self) -> bool:
-        chain, place = Chain(self.chain, (), ()), self._snapshot
-        names = (chain.snapshot(place), chain.record(place))
+        chain, position = Chain(self.chain, (), ()), self._snapshot
+        names = (chain.snapshot_name(position), chain.record_name(position))
         return all(stores.exists(self._store, name) for name in names)
 
     def _require_complete(self, number: int) -> dict[str, int]:
@@ -107,14 +107,16 @@ class ChainWatch:
             objects = self._store.objects()  # a listing may overlap a prune or a merge
             if missing := segments.first_missing(objects, self.chain, number):
                 raise stores.lacking(str(self._store), missing)
-        chain = next(listed for listed in layout.chains(objects) if listed.name == self.chain)
+        chain = next(
+            candidate for candidate in layout.chains(objects) if candidate.name == self.chain
+        )
         self._snapshot = chain.snapshots[-1]
         is_marked = any(name == f"{self.chain}/{layout.DAMAGED}" for name, _size in objects)
         if is_marked and (known_damage := damage.recorded(self._store, chain)):
             raise ArchiveError(
                 "archive.damaged", known_damage.what, why=known_damage.why, do=damage.RECORDED
             )
-        now, pace = time.monotonic(), min(1, self._seconds / USUAL_SECONDS)
-        self._list_at = now + pace * SECONDS_FOR_AN_OBJECT * len(objects)
+        now, scale = time.monotonic(), min(1, self._seconds / USUAL_SECONDS)
+        self._list_at = now + scale * SECONDS_FOR_AN_OBJECT * len(objects)
         self._may_list_at = now + min(self._seconds * (len(objects) // PAGE), LONGEST_SECONDS)
         return dict(objects)

@@ -39,29 +39,29 @@ class LossWatch:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._review: Review | None = None
-        self._quiet, self._rests_until = Quiet(), 0.0
+        self._quiet, self._paused_until = Quiet(), 0.0
         self._thread: ThreadPoolExecutor | None = None
         self._request: Future[None] | None = None
-        self._has_missed = False
-        """Whether the last `look` was ignored, as a review or the pause after one was running."""
+        self._has_skipped_review = False
+        """Whether the last `start_review` was ignored, as a review or the pause after one was running."""
         self._stop = Event()
         self._saved: tuple[str, list[Shrinkage]] = ("", [])
         self._saved_offset, self._saved_at = 0, time.monotonic()
         self._compared_chain = ""
-        self._by_keys: list[Shrinkage] = []
+        self._key_losses: list[Shrinkage] = []
         self.found: list[Shrinkage] = []
         """The losses that are neither accepted nor restored, as of the last review."""
         self.has_failed = False
         """Whether the last review could not be finished."""
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether no loss is known, and the last review has not failed."""
         return not self.has_failed and all(loss.unknown for loss in self.found)
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Run the background thread for `look` during the block."""
+        """Run the background thread for `start_review` during the block."""
         self._stop.clear()
         with ThreadPoolExecutor(1, "review") as self._thread:
             try:
@@ -77,18 +77,18 @@ class LossWatch:
             stored = replace(stored, start=self._quiet.start)
         self._quiet = stored
 
-    def look(self, sizes: Mapping[str, int]) -> None:
+    def start_review(self, sizes: Mapping[str, int]) -> None:
         """Start a review of these objects, unless one is under way."""
         if self._thread is None or self._stop.is_set():
             return
         is_busy = self._request is not None and not self._request.done()
-        self._has_missed = is_busy or time.monotonic() < self._rests_until
-        if not self._has_missed:
+        self._has_skipped_review = is_busy or time.monotonic() < self._paused_until
+        if not self._has_skipped_review:
             self.has_failed |= self._request is not None and self._request.exception() is not None
             self._request = self._thread.submit(self._run_review, sizes)
 
-    def keep_up(self) -> bool:
-        """Advance past segments without deletions. Return False if `look` is needed instead."""
+    def try_advance(self) -> bool:
+        """Advance past segments without deletions. Return False if `start_review` is needed instead."""
         if self._thread is None or self._stop.is_set():
             return True
         if self._request is not None and not self._request.done():
@@ -99,13 +99,19 @@ class LossWatch:
         )
         has_crashed = self._request is not None and self._request.exception() is not None
         # A loss ends when its jobs are written again or accepted, which only a listing shows.
-        if current is None or not is_quiet or not self.is_well or has_crashed or self._has_missed:
+        if (
+            current is None
+            or not is_quiet
+            or not self.is_healthy
+            or has_crashed
+            or self._has_skipped_review
+        ):
             return False
         if not current.losses:
-            self._request = self._thread.submit(self._move_on, current, quiet)
+            self._request = self._thread.submit(self._advance_review, current, quiet)
         return True
 
-    def _move_on(self, current: Review, quiet: Quiet) -> None:
+    def _advance_review(self, current: Review, quiet: Quiet) -> None:
         current.offset = max(current.offset, quiet.end)
         current.bases |= quiet.bases
         with suppress(SturdisError):
@@ -116,11 +122,11 @@ class LossWatch:
             raise _StoppedError
 
     def _run_review(self, sizes: Mapping[str, int]) -> None:
-        began = time.thread_time()
+        started_at = time.thread_time()
         try:
             current = self._review = self._review or review.load(self._store, sizes)
             review.update(self._store, current, sizes, self._quiet, self._checkpoint)
-            by_jobs = [shrinkage.of_jobs(loss) for loss in current.losses]
+            job_losses = [shrinkage.of_jobs(loss) for loss in current.losses]
             self._compare_keys(current, sizes)
         except _StoppedError:
             return
@@ -128,28 +134,30 @@ class LossWatch:
             self.has_failed = True
             return
         with suppress(SturdisError):  # the saved review is only a cache, and saving is retried
-            self._save(current, by_jobs)
-        if (took := time.thread_time() - began) > SLOW_SECONDS:
-            self._rests_until = time.monotonic() + REST * took
-        self.found, self.has_failed = [*self._by_keys, *by_jobs], False
+            self._save(current, job_losses)
+        if (elapsed := time.thread_time() - started_at) > SLOW_SECONDS:
+            self._paused_until = time.monotonic() + REST * elapsed
+        self.found, self.has_failed = [*self._key_losses, *job_losses], False
 
     def _compare_keys(self, current: Review, sizes: Mapping[str, int]) -> None:
         """Check each new chain for a drop in key count, and recheck while any drop persists."""
-        if self._by_keys or self._compared_chain != current.chain:
+        if self._key_losses or self._compared_chain != current.chain:
             chains = layout.chains(sizes.items())
-            by_keys = list(shrinkage.of_keys(self._store, chains, current.explained))
-            for recovered in (shrunk for shrunk in self._by_keys if shrunk not in by_keys):
+            key_losses = list(shrinkage.of_keys(self._store, chains, current.explained))
+            for recovered in (loss for loss in self._key_losses if loss not in key_losses):
                 if any(chain.name == recovered.chain for chain in chains):
                     shrinkage.note_recovery(self._store, recovered)
-            self._by_keys, self._compared_chain = by_keys, current.chain
+            self._key_losses, self._compared_chain = key_losses, current.chain
 
-    def _save(self, current: Review, by_jobs: list[Shrinkage]) -> None:
-        if not self._saved[0] and not (by_jobs or current.explained):  # nothing worth caching yet
+    def _save(self, current: Review, job_losses: list[Shrinkage]) -> None:
+        if not self._saved[0] and not (
+            job_losses or current.explained
+        ):  # nothing worth caching yet
             self._saved, self._saved_offset = (current.chain, []), 0
         is_due = time.monotonic() - self._saved_at >= SAVE_SECONDS
-        if (current.chain, by_jobs) != self._saved or (
+        if (current.chain, job_losses) != self._saved or (
             is_due and current.offset != self._saved_offset
         ):
             review.save(self._store, current)
-            self._saved, self._saved_offset = (current.chain, by_jobs), current.offset
+            self._saved, self._saved_offset = (current.chain, job_losses), current.offset
             self._saved_at = time.monotonic()

@@ -103,11 +103,11 @@ class Outcome(Struct):
     @property
     def notices(self) -> list[Notice]:
         """The notices to report, in order."""
-        possible = (self.proven, self.renewed, self.removed, self.failed)
-        return [notice for notice in possible if notice is not None]
+        candidates = (self.proven, self.renewed, self.removed, self.failed)
+        return [notice for notice in candidates if notice is not None]
 
     @property
-    def is_worth_a_retry(self) -> bool:
+    def should_retry(self) -> bool:
         """Whether maintenance should be retried before its next scheduled run."""
         differs = self.proven is not None and bool(self.proven.proof.differences)
         is_unfinished = self.proven is None or not self.needs_full_resync
@@ -124,16 +124,18 @@ class Baseline(Struct, frozen=True):
     """The time of the last maintenance, as a Unix timestamp in seconds."""
     proof: Proof | None
 
-    def is_outgrown(self, offset: int) -> bool:
+    def needs_new_snapshot(self, offset: int) -> bool:
         """Return whether a restore at `offset` would spend most of its time on the stream."""
         return offset - self.offset >= max(REPLAY_BYTES, 2 * self.size)
 
-    def after(self, outcome: Outcome) -> "Baseline | None":
+    def apply_result(self, outcome: Outcome) -> "Baseline | None":
         """Return the baseline after a run, or None if it must be re-read from the store."""
         if outcome.proven is None or outcome.renewed is None:
             return None
-        made, proof = outcome.renewed, outcome.proven.proof
-        return Baseline(self.chain, outcome.snapshot_offset, made.size, made.time_ms / 1000, proof)
+        snapshot, test_result = outcome.renewed, outcome.proven.proof
+        return Baseline(
+            self.chain, outcome.snapshot_offset, snapshot.size, snapshot.time_ms / 1000, test_result
+        )
 
 
 def read_baseline(store: Store) -> Baseline | None:
@@ -142,12 +144,16 @@ def read_baseline(store: Store) -> Baseline | None:
         chains = segments.chains(store)
         if chains and chains[-1].snapshots:
             record = segments.read_record(store, chains[-1], chains[-1].snapshots[-1])
-            proof = None
+            test_result = None
             with suppress(ArchiveError):  # the next run replaces a damaged test result
-                proof = segments.last_proof(store)
-            proven_ms = proof.time_ms if proof and not proof.differences else chains[0].begun_ms
-            maintained = min(proven_ms, record.time_ms) / 1000
-            return Baseline(chains[-1].name, record.offset, record.size, maintained, proof)
+                test_result = segments.last_proof(store)
+            tested_ms = (
+                test_result.time_ms
+                if test_result and not test_result.differences
+                else chains[0].started_ms
+            )
+            maintained = min(tested_ms, record.time_ms) / 1000
+            return Baseline(chains[-1].name, record.offset, record.size, maintained, test_result)
     return None
 
 
@@ -194,51 +200,53 @@ class Maintenance:
 
     def _run_if_due(self, baseline: Baseline, stored: Position) -> float:
         """Run maintenance if it is due, and return the seconds until the next check."""
-        interval, proofs = self._policy.interval, self._archiver.lease.proofs
-        problem = proofs.problem(baseline.proof, clock.now_ms()) if proofs else ""
+        interval, test_schedule = self._policy.interval, self._archiver.lease.restore_test_schedule
+        problem = (
+            test_schedule.describe_problem(baseline.proof, clock.now_ms()) if test_schedule else ""
+        )
         self._archiver.is_unproven = bool(problem)
         is_first = self._due is None
         if self._due is None:
             age = max(0.0, time.time() - baseline.maintained)
             self._due = time.monotonic() + interval - age
-        is_outgrown = baseline.is_outgrown(stored.offset)
+        is_outgrown = baseline.needs_new_snapshot(stored.offset)
         is_due = time.monotonic() >= self._due or is_outgrown
         # Surface missing permissions or a missing server binary right away, not a day later.
         if not (is_due or (is_first and (baseline.proof is None or problem))):
             return POLL_SECONDS
-        outcome = self._run_round(is_proof_only=not is_due, is_outgrown=is_outgrown)
-        failed = outcome.is_worth_a_retry
+        outcome = self._run_maintenance(is_proof_only=not is_due, is_outgrown=is_outgrown)
+        failed = outcome.should_retry
         pause = min(RETRY_SECONDS if failed else SETTLE_SECONDS, interval)
         if failed:
             logger.debug("retrying the restore test and pruning in %.0fs", pause)
         if is_due or failed:
             self._due = time.monotonic() + (pause if failed else interval)
-        self._baseline = baseline.after(outcome)
+        self._baseline = baseline.apply_result(outcome)
         self.last_proof = self._baseline.proof if self._baseline else self.last_proof
         return pause
 
-    def _run_round(self, *, is_proof_only: bool, is_outgrown: bool) -> Outcome:
-        archiver, before, began = self._archiver, self._archiver.stored, time.monotonic()
+    def _run_maintenance(self, *, is_proof_only: bool, is_outgrown: bool) -> Outcome:
+        archiver, before, started_at = self._archiver, self._archiver.stored, time.monotonic()
         request = Round(str(archiver.store), archiver.address, self._policy, is_proof_only)
         outcome = self._run_child(request)
         if outcome.proven or outcome.obstacle:
             archiver.is_unproven = bool(outcome.obstacle)
-            archiver.lease.record_round(outcome.obstacle, time.monotonic() - began)
+            archiver.lease.record_restore_test(outcome.obstacle, time.monotonic() - started_at)
         after = archiver.stored  # it may have seen the record of the damage already
         is_same_chain = before is not None and after is not None and before.chain == after.chain
         # Nothing is pruned without a restore test, so a fork is only worthwhile if it makes
         # restores much faster. With bounded loss, the server refuses writes until its snapshot is
         # stored.
         is_useful = outcome.proven is not None or is_outgrown
-        is_worth_it = outcome.is_damaged or (is_useful and archiver.most_behind == math.inf)
-        resyncs = outcome.needs_full_resync and is_worth_it and is_same_chain
+        is_resync_justified = outcome.is_damaged or (is_useful and archiver.most_behind == math.inf)
+        should_resync = outcome.needs_full_resync and is_resync_justified and is_same_chain
         # Snapshots must be written by the backed-up server version. If it is not installed, the
         # live server writes them.
-        is_remedied = resyncs and outcome.proven is not None and not outcome.is_damaged
+        is_remedied = should_resync and outcome.proven is not None and not outcome.is_damaged
         for notice in outcome.notices:
             if not (is_remedied and notice is outcome.failed):
                 archiver.tell(notice)
-        if resyncs:
+        if should_resync:
             archiver.wants_snapshot.set()
         return outcome
 
@@ -248,16 +256,16 @@ class Maintenance:
             with subprocess.Popen(
                 CHILD, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
             ) as child:
-                printed = self._communicate(child, pickle.dumps(request))
+                output = self._communicate(child, pickle.dumps(request))
             if self._stop.is_set():
                 return Outcome()
-            return msgspec.json.decode(printed, type=Outcome)
+            return msgspec.json.decode(output, type=Outcome)
         except OSError as error:
             why = f"its process could not be started: {error.strerror}"
         except msgspec.DecodeError:
             why = f"its process ended with status {child.returncode}"
-        do = f"for details, run:\n  {sturdis()} archive prove TARGET STORE"
-        failed = MaintenanceFailed("the backup maintenance failed", why, do)
+        advice = f"for details, run:\n  {sturdis()} archive prove TARGET STORE"
+        failed = MaintenanceFailed("the backup maintenance failed", why, advice)
         return Outcome(failed=failed, obstacle=why)
 
     def _communicate(self, child: "subprocess.Popen[bytes]", request: bytes | None) -> bytes:

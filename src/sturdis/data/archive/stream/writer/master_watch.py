@@ -19,19 +19,21 @@ class MasterWatch:
         self._followed = followed
         self._find_master = find_master
         self._next = time.monotonic() + EVERY
-        self._asking: threading.Thread | None = None
+        self._lookup_thread: threading.Thread | None = None
         self._has_changed = False
 
     def has_changed(self) -> bool:
         """Return the latest result without blocking, and start a new lookup if one is due."""
-        is_idle = self._asking is None or not self._asking.is_alive()
+        is_idle = self._lookup_thread is None or not self._lookup_thread.is_alive()
         if self._find_master is not None and is_idle and time.monotonic() >= self._next:
             self._next = time.monotonic() + EVERY
-            self._asking = threading.Thread(target=self._ask, args=[self._find_master], daemon=True)
-            self._asking.start()
+            self._lookup_thread = threading.Thread(
+                target=self._look_up_master, args=[self._find_master], daemon=True
+            )
+            self._lookup_thread.start()
         return self._has_changed
 
-    def _ask(self, find_master: Callable[[], Address]) -> None:
+    def _look_up_master(self, find_master: Callable[[], Address]) -> None:
         with suppress(SturdisError):  # keep the current master if the sentinels do not respond
             master = find_master()
-            self._has_changed = not self._followed.reaches(master.host, master.port)
+            self._has_changed = not self._followed.points_to(master.host, master.port)

@@ -19,19 +19,19 @@ def require_bound(server: Address, max_loss: float) -> None:
         UsageError: `usage`.
         TargetError: It cannot be reached.
     """
-    with Link(server) as link:
-        replication = client.info(link, "replication")
-        setting = replies.texts(link.call("CONFIG", "GET", "min-replicas-max-lag"))
+    with Link(server) as conn:
+        replication = client.info(conn, "replication")
+        setting = replies.texts(conn.call("CONFIG", "GET", "min-replicas-max-lag"))
     info = {} if isinstance(replication, Unseen) else replication
     other_replicas = replies.number(info, "connected_slaves") - len(replies.archivers(info))
     lag = liveness.most_lag(max_loss)
     settings = f"min-replicas-to-write 1 and min-replicas-max-lag {lag}"
-    do = (
+    advice = (
         f"set {settings}, both in redis.conf and with CONFIG SET. The server then refuses writes "
         "until the backup process is running"
     )
     if info.get("role") == "slave":
-        why, do = (
+        why, advice = (
             "the server is a replica, and its master cannot see the backup process",
             "pass the address of the master",
         )
@@ -40,7 +40,7 @@ def require_bound(server: Address, max_loss: float) -> None:
             f"the server has other replicas ({other_replicas}), and it accepts writes as long as "
             "any of them responds"
         )
-        do = "remove --max-loss"
+        advice = "remove --max-loss"
     elif "min_slaves_good_slaves" not in info:
         why = f"--max-loss needs {settings}, but one of them is not set"
     elif not setting[1:]:
@@ -48,7 +48,7 @@ def require_bound(server: Address, max_loss: float) -> None:
             f"--max-loss needs {settings}, but CONFIG GET is refused, so the second setting is "
             "unknown"
         )
-        do = "give the user the +config|get permission, or remove --max-loss"
+        advice = "give the user the +config|get permission, or remove --max-loss"
     elif int(setting[1]) > lag:
         why = (
             f"min-replicas-max-lag is {setting[1]}, but a limit of {max_loss:g}s needs {lag} or "
@@ -57,7 +57,7 @@ def require_bound(server: Address, max_loss: float) -> None:
     else:
         return
     headline = f"{server} would not refuse writes in time if its backup fell behind"
-    raise UsageError("usage", headline, why=why, do=do)
+    raise UsageError("usage", headline, why=why, do=advice)
 
 
 def with_recheck(
@@ -65,7 +65,7 @@ def with_recheck(
 ) -> Callable[[Notice], None]:
     """Wrap `notify` to warn if the required settings are missing after a reconnect."""
 
-    def extended(notice: Notice) -> None:
+    def wrapper(notice: Notice) -> None:
         notify(notice)
         if isinstance(notice, Followed):
             try:
@@ -74,4 +74,4 @@ def with_recheck(
             except UsageError as error:
                 notify(Unbounded(error.what, error.why, error.do))
 
-    return extended
+    return wrapper

@@ -41,7 +41,7 @@ class Merging:
         self, store: Store, *, at_once: int = AT_ONCE, kept_seconds: float = KEPT_SECONDS
     ) -> None:
         self._store = store
-        self._at_once = at_once
+        self._batch_size = at_once
         self._kept_seconds = kept_seconds
         self._chain = Chain("", (), ())
         self._waiting: tuple[list[tuple[SegmentObject, bytes]], ...] = ([], [])
@@ -64,13 +64,13 @@ class Merging:
         if 4 * len(content) >= MOST_BYTES:
             self._merge(level)
             return
-        if waiting and waiting[-1][0].behind != stored.number:
+        if waiting and waiting[-1][0].next_number != stored.number:
             waiting.clear()
         waiting.append((stored, content))
         size = sum(len(packed) for _stored, packed in waiting)
         stream = stored.place.offset - waiting[0][0].place.offset
         is_large = size >= MOST_BYTES or stream >= MOST_STREAM_BYTES
-        if len(waiting) >= (AT_ONCE if level else self._at_once) or is_large:
+        if len(waiting) >= (AT_ONCE if level else self._batch_size) or is_large:
             self._merge(level)
 
     def _merge(self, level: int) -> None:
@@ -79,16 +79,16 @@ class Merging:
         if len(waiting) <= 1:
             return
         first, last = waiting[0][0], waiting[-1][0]
-        merged = SegmentObject(first.place, last.behind - first.number)
+        merged = SegmentObject(first.place, last.next_number - first.number)
         content = segments.packed_together(packed for _stored, packed in waiting)
-        self._store.create(self._chain.segment(merged), content)
+        self._store.create(self._chain.segment_name(merged), content)
         until = time.monotonic() + self._kept_seconds
-        self._merged += [(until, self._chain.segment(stored)) for stored, _content in waiting]
+        self._merged += [(until, self._chain.segment_name(stored)) for stored, _content in waiting]
         if not level and 4 * (last.place.offset - first.place.offset) < MOST_STREAM_BYTES:
             self._add(1, merged, content)
-        self._remove()
+        self._remove_expired()
 
-    def _remove(self) -> None:
+    def _remove_expired(self) -> None:
         while self._merged and self._merged[0][0] <= time.monotonic():
             self._store.remove(self._merged[0][1])
             self._merged.popleft()

@@ -64,10 +64,10 @@ class ReplicaChoice:
 
 def in_sync(info: Mapping[str, str], master: Address) -> list[Address]:
     """Return the replicas that INFO replication lists as online, with the login of `master`."""
-    listed = (replies.parts(value) for name, value in info.items() if name.startswith("slave"))
+    entries = (replies.parts(value) for name, value in info.items() if name.startswith("slave"))
     return [
         replace(master, host=replica["ip"], port=replies.number(replica, "port"), path="")
-        for replica in listed
+        for replica in entries
         if replica.get("state") == "online"
         and replica.get("port") != "0"
         and replies.number(replica, "lag") <= MAX_LAG
@@ -117,15 +117,15 @@ def named_master(sentinel: Address) -> Address:
                     views.append(sentinels.ask_master(link.call, name))
         except TargetError as error:
             why = error.why
-    named = sentinels.place(sentinels.choose_master(views))
-    if named is None:
+    master = sentinels.place(sentinels.choose_master(views))
+    if master is None:
         raise TargetError(
             "target.unreachable",
             f"no Sentinel at {sentinel.without_login()} reports a master",
             why=why,
             do=f"check the state of each Sentinel:\n  {sturdis()} doctor",
         )
-    return replace(sentinel, host=named[0], port=named[1])
+    return replace(sentinel, host=master[0], port=master[1])
 
 
 def _replication(server: Address) -> Mapping[str, str]:

@@ -116,10 +116,10 @@ class Session:
         """The executor for merges and listings, which no client waits for."""
         self._stop = stop
         self._upload: _Upload | None = None
-        self._cut_at = 0.0
+        self._last_segment_at = 0.0
         self._pending_since: float | None = None
         """Arrival time of the oldest write that is not yet part of a segment."""
-        self._heard_at = self._probed_at = self._checked_at = -math.inf
+        self._last_received_at = self._probed_at = self._checked_at = -math.inf
         self._check: Future[None] | None = None
 
     def run(self) -> None:
@@ -131,20 +131,20 @@ class Session:
             # it can evict keys, attaching is never worse than waiting.
             is_bounded = archiver.most_behind < math.inf
             if not (is_bounded and server.info.get("maxmemory_policy") == "noeviction"):
-                server.require_backlog_room()
+                server.require_backlog_headroom()
             # A previous backup process that is still running is normally connected to this server.
             # If it replicates from another server, `succession` waits to detect it.
             if archiver.lease.claim() and replies.archivers(server.info):
-                archiver.lease.await_answer(self._stop)
-            archiver.lease.require()
+                archiver.lease.wait_for_conflict(self._stop)
+            archiver.lease.raise_if_lost()
             self.position, is_full_resync = self._synchronize(server)
             self.has_begun = True
-            self._watch.require_snapshot()
+            self._chain_watch.require_snapshot()
             archiver.warn_of_stale_snapshot()
-            archiver.promise(self.position.chain)
+            archiver.publish_schedule(self.position.chain)
             server.acknowledge(self.position.offset)
             archiver.known, archiver.stored = self.position.chain, self.position
-            archiver.well(
+            archiver.report_progress(
                 Followed(
                     server.server,
                     is_full_resync,
@@ -154,8 +154,8 @@ class Session:
                 )
             )
             pending = Pending(self.position.offset, self.position.db)
-            sampled = min(LOOK_SECONDS, archiver.every / 4)
-            self._keys = KeyCount(archiver.address, server.info.get("run_id"), sampled)
+            sample_interval = min(LOOK_SECONDS, archiver.every / 4)
+            self._keys = KeyCount(archiver.address, server.info.get("run_id"), sample_interval)
             with closing(self._keys):
                 try:
                     self._follow(server, pending)
@@ -170,23 +170,27 @@ class Session:
 
         Return the position, and whether a full resync was needed.
         """
-        known = self.position
-        answer = server.follow(known.history, known.offset) if known else server.follow("?", -1)
-        if isinstance(answer, FullResync):
-            return self._start_chain(server, answer), True
-        if known is None:
+        position = self.position
+        reply = (
+            server.send_psync(position.history, position.offset)
+            if position
+            else server.send_psync("?", -1)
+        )
+        if isinstance(reply, FullResync):
+            return self._start_chain(server, reply), True
+        if position is None:
             raise link_errors.not_heard(
                 self._archiver.address, "it answered PSYNC ? with +CONTINUE"
             )
-        if answer.history != known.history and self._archiver.known != known.chain:
+        if reply.history != position.history and self._archiver.known != position.chain:
             succession.require_silent(self._archiver.store, self._stop)
             self._archiver.lease.confirm()
-        return replace(known, history=answer.history), False
+        return replace(position, history=reply.history), False
 
-    def _start_chain(self, server: Primary, answer: FullResync) -> Position:
+    def _start_chain(self, server: Primary, reply: FullResync) -> Position:
         archiver, store = self._archiver, self._archiver.store
         address = archiver.recorded_as or str(archiver.address.without_login())
-        histories = (answer.history, *server.histories)
+        histories = (reply.history, *server.replication_ids)
         successor = Successor(address, histories, archiver.known, archiver.claimed, archiver.ended)
         archiver.ended = succession.end_last(store, successor, self._stop, archiver.lease.confirm)
         self.position = None  # a chain that was ended is not resumed
@@ -196,16 +200,16 @@ class Session:
         archiver.tell(SnapshotBegun(server.server, server.keys))
         stamp = archiver.stamps.next()
         archiver.stamps.record(store, stamp)
-        began = stamp.time_ms
-        encryption.adopt_keys(store, layout.MARKER, began)  # ownership was verified above
-        place = Place(1, answer.offset, began)
-        chain = Chain(layout.chain_name(answer.history, began), (place,), ())
+        started_ms = stamp.time_ms
+        encryption.adopt_keys(store, layout.MARKER, started_ms)  # ownership was verified above
+        start = Place(1, reply.offset, started_ms)
+        chain = Chain(layout.chain_name(reply.history, started_ms), (start,), ())
         store.create(f"{chain.name}/{layout.BEGUN}", b"")
         self.has_begun = True
-        upload = SnapshotUpload(server.snapshot())
-        store.upload(chain.snapshot(place), upload)
+        upload = SnapshotUpload(server.read_snapshot())
+        store.upload(chain.snapshot_name(start), upload)
         record = SnapshotRecord(
-            answer.history, answer.offset, began, server.server, server.keys, upload.size,
+            reply.history, reply.offset, started_ms, server.server, server.keys, upload.size,
             upload.sha256, upload.sha256, server.stream_db, address,
             stamp.clock_ms if stamp.is_ahead else UNSET,
             from_aof=rollbacks.has_replayed_aof(server.info) or UNSET,
@@ -213,12 +217,12 @@ class Session:
         )  # fmt: skip
         archiver.lease.confirm()
         succession.require_alone(store, chain, existing_chains)
-        store.create(chain.record(place), segments.packed_record(record))
+        store.create(chain.record_name(start), segments.packed_record(record))
         archiver.chain_watch = ChainWatch(
-            store, chain, archiver.watch, archiver.losses.look, archiver.losses.keep_up
+            store, chain, archiver.watch, archiver.losses.start_review, archiver.losses.try_advance
         )
         return Position(
-            chain.name, answer.history, 1, answer.offset, record.db, began, upload.sha256
+            chain.name, reply.history, 1, reply.offset, record.db, started_ms, upload.sha256
         )
 
     def _count_increments(self, server: Primary) -> int | UnsetType:
@@ -226,9 +230,9 @@ class Session:
 
         Call this after the snapshot, or the result is not an upper bound.
         """
-        with suppress(SturdisError), client.Link(self._archiver.address) as link:
-            info = client.info(link)
-            calls = client.info(link, "commandstats")
+        with suppress(SturdisError), client.Link(self._archiver.address) as conn:
+            info = client.info(conn)
+            calls = client.info(conn, "commandstats")
             if isinstance(info, dict) and isinstance(calls, dict):
                 increments = rollbacks.count_increments(info, calls)
                 if increments is not None and info.get("run_id") == server.info.get("run_id"):
@@ -240,15 +244,15 @@ class Session:
         acknowledged, acknowledged_at = -1, 0.0
         master = MasterWatch(archiver.address, archiver.find_server)
         ack_seconds = LOOK_SECONDS if archiver.most_behind < math.inf else ACK_SECONDS
-        self._heard_at = time.monotonic()
+        self._last_received_at = time.monotonic()
         while not (self._stop.is_set() or master.has_changed() or archiver.wants_snapshot.is_set()):
-            archiver.lease.require()
-            is_stalled = time.monotonic() - self._cut_at > STALLED_SECONDS
-            room = MOST_PENDING if is_stalled else SEGMENT_BYTES
-            if len(pending) < room or not pending.has_data or self._upload is None:
+            archiver.lease.raise_if_lost()
+            is_stalled = time.monotonic() - self._last_segment_at > STALLED_SECONDS
+            buffer_limit = MOST_PENDING if is_stalled else SEGMENT_BYTES
+            if len(pending) < buffer_limit or not pending.has_data or self._upload is None:
                 self._receive(server, pending)  # one command may be larger
             else:
-                self._heard_at = time.monotonic()
+                self._last_received_at = time.monotonic()
                 if self._upload.retry_at:
                     self._stop.wait(LOOK_SECONDS)
                 futures.wait([self._upload.attempt], LOOK_SECONDS)
@@ -256,50 +260,50 @@ class Session:
                 self._pending_since = time.monotonic()
             self._poll_upload()
             if self._is_due(pending):
-                self._cut(pending)
-            stored = self._stored_offset(pending)
+                self._start_upload(pending)
+            stored_offset = self._get_stored_offset(pending)
             now = time.monotonic()
             self._poll_check(now)
-            is_due = stored != acknowledged or now - acknowledged_at >= ack_seconds
-            if is_due and self._lag(now) <= archiver.most_behind:
-                server.acknowledge(stored)
-                acknowledged, acknowledged_at = stored, now
+            is_due = stored_offset != acknowledged or now - acknowledged_at >= ack_seconds
+            if is_due and self._get_lag_seconds(now) <= archiver.most_behind:
+                server.acknowledge(stored_offset)
+                acknowledged, acknowledged_at = stored_offset, now
 
     def _receive(self, server: Primary, pending: Pending) -> None:
         received = server.receive(LOOK_SECONDS if self._upload is None else UPLOAD_LOOK_SECONDS)
         now = time.monotonic()
         if received:
-            self._heard_at = now
+            self._last_received_at = now
             pending.feed(received)
             if len(received) < BUSY_BYTES:
                 self._stop.wait(REST_SECONDS)
-        elif now - max(self._heard_at, self._probed_at) >= self._archiver.quiet:
+        elif now - max(self._last_received_at, self._probed_at) >= self._archiver.quiet:
             self._probed_at = now
             try:
-                server.require_alive(pending.start + len(pending), now - self._heard_at)
+                server.require_alive(pending.start + len(pending), now - self._last_received_at)
             except TargetError:
                 self.went_silent = True
                 raise
 
-    def _lag(self, now: float) -> float:
+    def _get_lag_seconds(self, now: float) -> float:
         """Return the age in seconds of the oldest write that is not stored."""
         since = self._pending_since if self._upload is None else self._upload.since
         return 0.0 if since is None else now - since
 
-    def _stored_offset(self, pending: Pending) -> int:
+    def _get_stored_offset(self, pending: Pending) -> int:
         """Return the offset up to which all writes have been backed up."""
         if self._upload is None and not pending.has_data:
             return pending.end
-        return self._end.offset
+        return self._end_position.offset
 
     @property
-    def _end(self) -> Position:
+    def _end_position(self) -> Position:
         if self.position is None:
             raise RuntimeError("the session is not synchronized")
         return self.position
 
     @property
-    def _watch(self) -> ChainWatch:
+    def _chain_watch(self) -> ChainWatch:
         if self._archiver.chain_watch is None:
             raise RuntimeError("the session is not synchronized")
         return self._archiver.chain_watch
@@ -308,30 +312,32 @@ class Session:
         size = pending.end - pending.start
         if self._upload is not None or not (pending.has_data or size >= NOISE_BYTES):
             return False
-        due = self._cut_at + self._archiver.every / (2 if size >= BUSY_BYTES else 1)
-        return size >= SEGMENT_BYTES or pending.is_awaited or time.monotonic() >= due
+        due_at = self._last_segment_at + self._archiver.every / (2 if size >= BUSY_BYTES else 1)
+        return size >= SEGMENT_BYTES or pending.is_awaited or time.monotonic() >= due_at
 
-    def _cut(self, pending: Pending) -> None:
+    def _start_upload(self, pending: Pending) -> None:
         """Start uploading all complete commands and transactions received so far."""
-        start, stamp = self._end, self._archiver.stamps.next()
+        start, stamp = self._end_position, self._archiver.stamps.next()
         end, db, time_ms = pending.end, pending.db, stamp.time_ms
-        body = (wire.select(pending.first_db), pending.take())
+        body = (wire.select(pending.first_db), pending.pop_complete())
         head = SegmentHead(
             start.number, start.history, start.offset, end, db, time_ms, start.previous,
             sum(map(len, body)), self._keys.sample(), stamp.clock_ms if stamp.is_ahead else UNSET,
         )  # fmt: skip
         content, sha256 = segments.compress_segment(head, body)
-        after = Position(start.chain, start.history, start.number + 1, end, db, time_ms, sha256)
+        next_position = Position(
+            start.chain, start.history, start.number + 1, end, db, time_ms, sha256
+        )
         name = f"{start.chain}/{SegmentObject(Place(start.number, start.offset, start.time_ms))}"
         attempt = self._uploads.submit(self._store_segment, name, content, stamp)
-        self._cut_at = time.monotonic()
-        since = self._pending_since or self._cut_at
-        self._upload = _Upload(name, content, after, attempt, stamp, since)
+        self._last_segment_at = time.monotonic()
+        since = self._pending_since or self._last_segment_at
+        self._upload = _Upload(name, content, next_position, attempt, stamp, since)
         self._pending_since = None
 
     def _store_segment(self, name: str, content: bytes, stamp: Stamp) -> None:
         """Upload a segment, and meanwhile check that the snapshot it depends on is still there."""
-        check = self._uploads.submit(self._watch.require_snapshot)
+        check = self._uploads.submit(self._chain_watch.require_snapshot)
         try:
             self._archiver.stamps.record(self._archiver.store, stamp)
             self._archiver.store.create(name, content)
@@ -366,19 +372,19 @@ class Session:
         except ArchiveError as error:
             if error.code == "archive.damaged":
                 raise
-            self._archiver.trouble(error.what, error.why)
+            self._archiver.record_failure(error.what, error.why)
             logger.debug("retrying %s in %.0fs after %s", upload.name, upload.pause, error)
             upload.retry_at = time.monotonic() + upload.pause
-            longest = min(RETRY_SECONDS[1], self._archiver.most_behind)  # writes may be refused
-            upload.pause = min(2 * upload.pause, longest)
+            max_pause = min(RETRY_SECONDS[1], self._archiver.most_behind)  # writes may be refused
+            upload.pause = min(2 * upload.pause, max_pause)
             return
-        position = self._end
-        place = Place(position.number, position.offset, position.time_ms)
-        self._background.submit(self._archiver.merging.add, position.chain, place, upload.content)
+        position = self._end_position
+        start = Place(position.number, position.offset, position.time_ms)
+        self._background.submit(self._archiver.merging.add, position.chain, start, upload.content)
         self._archiver.indexer.add(position.chain, upload.content)
         self._archiver.stored = self.position = upload.after
         self._upload = None
-        self._archiver.well(Stored(upload.after))
+        self._archiver.report_progress(Stored(upload.after))
 
     def _poll_check(self, now: float) -> None:
         """Start the periodic integrity check of the backup chain, or collect its result.
@@ -388,12 +394,14 @@ class Session:
         """
         if self._check is None and now - self._checked_at >= self._archiver.watch:
             self._checked_at = now
-            self._check = self._background.submit(self._watch.check, self._end.number)
+            self._check = self._background.submit(
+                self._chain_watch.check, self._end_position.number
+            )
         elif self._check is not None and self._check.done():
             check, self._check = self._check, None
             check.result()
         for shrinkage in self._archiver.losses.found:
-            self._archiver.report_shrinkage(shrinkage)
+            self._archiver.report_data_loss(shrinkage)
 
     def _flush(self, pending: Pending) -> None:
         """Upload the remaining data after a disconnect, since the server may be gone.
@@ -405,12 +413,12 @@ class Session:
             ArchiveError: `archive.store`, when stopped while the store is unreachable.
         """
         deadline = time.monotonic() + LAST_ATTEMPT_SECONDS
-        idle_ms = self._archiver.now_ms() - self._end.time_ms
+        idle_ms = self._archiver.now_ms() - self._end_position.time_ms
         is_idle = idle_ms > self._archiver.every * 1000 and not self.went_silent
         while self._upload is not None or pending.has_data or is_idle:
             if self._upload is None:
                 is_idle = False
-                self._cut(pending)
+                self._start_upload(pending)
             elif not self._upload.attempt.done():
                 futures.wait([self._upload.attempt], LOOK_SECONDS)
             elif self._upload.retry_at:

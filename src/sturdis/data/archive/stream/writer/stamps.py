@@ -55,8 +55,10 @@ class Stamps:
         Raises:
             ArchiveError: `archive.store`.
         """
-        before = self._recorded
-        if stamp.is_ahead and (before is None or stamp.clock_ms < before.clock_ms - TOLERANCE_MS):
+        previous = self._recorded
+        if stamp.is_ahead and (
+            previous is None or stamp.clock_ms < previous.clock_ms - TOLERANCE_MS
+        ):
             store.create(stamp.name, b"")
         self._recorded = stamp if stamp.is_ahead else None
 

@@ -42,7 +42,7 @@ def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
     Raises:
         ArchiveError: `archive.store`.
     """
-    if not chains or chains[-1].missing():
+    if not chains or chains[-1].find_missing_segments():
         return None
     chain, chain_end = chains[-1], None
     with suppress_codes("archive.damaged"):  # keep the damaged chain and start a new one
@@ -67,14 +67,18 @@ def end_last(
     Raises:
         ArchiveError: `archive.other_writer`: another server or archiver writes there.
     """
-    complete = tuple(chain for chain in segments.chains(store) if chain.snapshots)
-    if not complete:
+    complete_chains = tuple(chain for chain in segments.chains(store) if chain.snapshots)
+    if not complete_chains:
         return None
-    at = position_at_end(store, complete)
-    if server.known != complete[-1].name:
-        _require_same(store, complete[-1], at, server, stop)
+    position = position_at_end(store, complete_chains)
+    if server.known != complete_chains[-1].name:
+        _require_same(store, complete_chains[-1], position, server, stop)
     confirm()
-    return at if at is None or at == server.ended else _write_end_marker(store, at)
+    return (
+        position
+        if position is None or position == server.ended
+        else _write_end_marker(store, position)
+    )
 
 
 def require_alone(store: Store, chain: Chain, before: frozenset[str]) -> None:
@@ -83,25 +87,25 @@ def require_alone(store: Store, chain: Chain, before: frozenset[str]) -> None:
     Raises:
         ArchiveError: `archive.other_writer`.
     """
-    rivals = (
-        {stored.name for stored in segments.chains(store) if stored.snapshots}
+    competing_chains = (
+        {stored_chain.name for stored_chain in segments.chains(store) if stored_chain.snapshots}
         - before
         - {chain.name}
     )
-    if rivals:
-        raise other_writer(store, f"another process saved {min(rivals)} in the meantime")
+    if competing_chains:
+        raise other_writer(store, f"another process saved {min(competing_chains)} in the meantime")
 
 
 def _require_same(
-    store: Store, last: Chain, at: Position | None, server: Successor, stop: Event
+    store: Store, last_chain: Chain, position: Position | None, server: Successor, stop: Event
 ) -> None:
-    history = last.history if at is None else at.history
+    history = last_chain.history if position is None else position.history
     is_promoted = any(server_history.startswith(history) for server_history in server.histories)
-    before = "a server whose record is damaged"
+    previous_address = "a server whose record is damaged"
     with suppress_codes("archive.damaged"):
-        before = segments.read_record(store, last, last.snapshots[-1]).address
-    if not (is_promoted or before == server.address or server.claimed == last.name):
-        raise _another_server(store, before, server.address)
+        previous_address = segments.read_record(store, last_chain, last_chain.snapshots[-1]).address
+    if not (is_promoted or previous_address == server.address or server.claimed == last_chain.name):
+        raise _another_server(store, previous_address, server.address)
     require_silent(store, stop)
 
 
@@ -117,29 +121,36 @@ def require_silent(store: Store, stop: Event) -> None:
         raise other_writer(store, "the backup grew, although this process saved nothing")
 
 
-def _write_end_marker(store: Store, at: Position) -> Position:
+def _write_end_marker(store: Store, position: Position) -> Position:
     """Store an empty segment where the next one would be."""
-    body = wire.select(at.db)
+    body = wire.select(position.db)
     head = SegmentHead(
-        at.number, at.history, at.offset, at.offset, at.db, at.time_ms, at.previous, len(body)
+        position.number,
+        position.history,
+        position.offset,
+        position.offset,
+        position.db,
+        position.time_ms,
+        position.previous,
+        len(body),
     )
     content, sha256 = segments.packed_segment(head, body)
-    name = f"{at.chain}/{SegmentObject(Place(at.number, at.offset, at.time_ms))}"
+    name = f"{position.chain}/{SegmentObject(Place(position.number, position.offset, position.time_ms))}"
     try:
         store.create(name, content)
     except ExistsError as error:
         raise other_writer(store, f"{name} already exists with different content") from error
-    return replace(at, number=at.number + 1, previous=sha256)
+    return replace(position, number=position.number + 1, previous=sha256)
 
 
-def _another_server(store: Store, before: str, now: str) -> ArchiveError:
-    adopt = PLAIN.sturdis("archive", "run", "--adopt", now, str(store))
+def _another_server(store: Store, old_address: str, new_address: str) -> ArchiveError:
+    adopt_command = PLAIN.sturdis("archive", "run", "--adopt", new_address, str(store))
     return ArchiveError(
         "archive.other_writer",
         f"the backup at {store} belongs to another server",
-        why=f"it was last written for {before}, and {now} does not share that server's "
+        why=f"it was last written for {old_address}, and {new_address} does not share that server's "
         "replication history",
         do="use a separate directory or bucket prefix. If this server has replaced the old one, "
         "run:\n"
-        f"  {adopt}",
+        f"  {adopt_command}",
     )
