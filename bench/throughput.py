@@ -51,7 +51,7 @@ def run() -> bool:
     print("every second, over the bare server with the same redis.conf")
     with bare.serving(server) as alone, under_up(server) as supervised:
         results = [
-            compared(name, load, pairs, alone.port, supervised)
+            compared(name, load, pairs, alone=alone.port, supervised=supervised)
             for name, load, pairs in loads(alone.port, supervised.port)
         ]
     return all(results)

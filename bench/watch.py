@@ -273,7 +273,10 @@ def history(file: Path) -> bool:
     recorded for each point that exists at the end of a week.
     """
     names = [f"bull:queue-{number:04}" for number in range(MANY_QUEUES)]
-    queues = dict.fromkeys(names, Figures(12_345, 678, 900, 12, 60.1, 3))
+    queues = dict.fromkeys(
+        names,
+        Figures(waiting=12_345, oldest=678, completed=900, failed=12, seconds=60.1, workers=3),
+    )
     ages = {age for span in (WEEK, DAY, HOUR) for age in range(0, span, STEPS[span])}
     kept, now, sizes = History(file, EVERY), time.time(), []
     for end in (now - WEEK, now):

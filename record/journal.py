@@ -77,7 +77,13 @@ def plan(seed: int) -> Iterator[Round]:
             kill = rng.uniform(0, accident + 1)
             steps += [(kill, "kill"), (kill + rng.uniform(0, 2), "start")]
         bulk = rng.choice(BULKS) if number == with_burst else 0
-        yield Round(kind, rng.choice(traffic.QUEUES[1:]), rng.choice(RATES), bulk, sorted(steps))
+        yield Round(
+            kind=kind,
+            queue=rng.choice(traffic.QUEUES[1:]),
+            rate=rng.choice(RATES),
+            bulk=bulk,
+            steps=sorted(steps),
+        )
 
 
 def trial(seed: int, package: str) -> int:

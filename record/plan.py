@@ -73,7 +73,13 @@ def comparison(drills: Sequence[str], configurations: Sequence[str]) -> Iterator
         if drills and series.drill not in drills:
             continue
         for configuration in configurations:
-            yield Wanted(series.drill, row, 1, series.rounds, configuration)
+            yield Wanted(
+                drill=series.drill,
+                row=row,
+                seed=1,
+                rounds=series.rounds,
+                configuration=configuration,
+            )
 
 
 def others(

@@ -24,7 +24,13 @@ def main() -> int:
     parser.add_argument("--twist", default="")
     parser.add_argument("--server")
     options = parser.parse_args()
-    trial = Trial(options.backup, options.accident, options.package, options.twist, options.server)
+    trial = Trial(
+        backup=options.backup,
+        accident=options.accident,
+        package=options.package,
+        twist=options.twist,
+        server=options.server,
+    )
     seeds = range(options.first_seed, options.first_seed + options.count)
     failures, jobs = [], 0
     for start in range(0, len(seeds), AT_ONCE):

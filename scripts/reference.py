@@ -201,7 +201,13 @@ def deployment(origin: str = "https://git.example/run-make-render.git") -> dict[
     """Return the files of apps/infrastructure. `make render` puts a clone's origin into them."""
     spec = "apps/sturdis.yaml"
     file = load_spec_file(DOCS.parent / spec)
-    plan = tree.plan(".", tree.tree(file, Source(origin)), tree.sums_path(file), {}, spec)
+    plan = tree.plan(
+        folder=".",
+        rendered=tree.tree(file, Source(origin)),
+        sums_path=tree.sums_path(file),
+        found={},
+        origin=spec,
+    )
     return {change.path: change.new for change in plan.changes}
 
 

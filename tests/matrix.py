@@ -92,7 +92,13 @@ def _from_conda_forge(major: int, minor: int) -> Row:
     name = f"redis-{major}.{minor}"
     program = CONDA_FORGE / name / "bin/redis-server"
     had_by = "scripts/servers, which needs micromamba"
-    return Row("redis", (major, minor), name, lambda: shutil.which(program), had_by)
+    return Row(
+        product="redis",
+        release=(major, minor),
+        tier=name,
+        find=lambda: shutil.which(program),
+        had_by=had_by,
+    )
 
 
 ROWS = (

@@ -68,7 +68,12 @@ def test_any_report_is_well_formed_and_every_check_has_its_case(findings):
 
 def finding(verdict: Verdict) -> Finding:
     return Finding(
-        "memory.policy", "nothing is evicted", "seen & <that>", verdict, "jobs", "set it"
+        check="memory.policy",
+        promise="nothing is evicted",
+        seen="seen & <that>",
+        verdict=verdict,
+        why="jobs",
+        do="set it",
     )
 
 
@@ -89,7 +94,14 @@ def test_each_verdict_appears_in_its_case():
 
 
 def test_replaces_characters_invalid_in_xml():
-    seen = Finding("ping", "p", "a\x00b\x1b[31m\ud800\uffff\tc\nd", Verdict.FAIL, "w", "d")
+    seen = Finding(
+        check="ping",
+        promise="p",
+        seen="a\x00b\x1b[31m\ud800\uffff\tc\nd",
+        verdict=Verdict.FAIL,
+        why="w",
+        do="d",
+    )
     suite = suite_of(junit.of_report(Report("redis://h", [seen])))
     failure = suite.find("testcase/failure")
     assert failure is not None

@@ -229,7 +229,13 @@ def kept(
     namespace = f"sturdis-argocd-{name}"
     below = folder / name
     below.mkdir()
-    deployment = Kept(environment, namespace, name, repository(below), Application(cluster, name))
+    deployment = Kept(
+        environment=environment,
+        namespace=namespace,
+        name=name,
+        repository=repository(below),
+        application=Application(cluster, name),
+    )
     deployment.repository.commit(deployment.text(more), *deployment.chosen)
     with (
         cluster.namespace(namespace, create=False),

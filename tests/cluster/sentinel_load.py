@@ -102,7 +102,9 @@ def under_load(
         address = replace(login.address, password=password)
         plan = loads.plan(address, log, "node", sentinels=login.sentinels, rate=RATE, **SHORT)
         images = {"node": "cluster.test/bullmq-node:1"}
-        pods = LoadPods(cluster, spec, images, journal, "test", away_from=None)
+        pods = LoadPods(
+            cluster=cluster, spec=spec, images=images, journal=journal, name="test", away_from=None
+        )
         with pods, PodLoad(cluster, pods, plan) as load:
             loads.wait_for_events(log, Done, 100)
             yield Replicated(deployed, log, tell)

@@ -253,7 +253,10 @@ def test_a_rollout_changes_the_master_once(cluster, namespace, tmp_path, report_
 @pytest.mark.tier("gitops")
 def test_argo_cd_changes_the_proxies(cluster, tmp_path, report_metrics):
     lines = "topology: sentinel\nstorage: {size: 1Gi}\n"
-    with argocd.running(), gitops.kept(cluster, tmp_path, "base", "redis", lines) as kept:
+    with (
+        argocd.running(),
+        gitops.kept(cluster, folder=tmp_path, environment="base", name="redis", more=lines) as kept,
+    ):
         kept.application.until(lambda status: gitops.state(status)[0] == "Synced")
         allow_all_nodes(cluster, kept.namespace)
         keys = ("password", "exporter-password", "sturdis-password")

@@ -92,7 +92,9 @@ def test_nothing_drifts_over_a_minute_of_comparisons(environments):
 
 @pytest.mark.thorough
 def test_optional_features_cause_no_drift(controllers, cluster, tmp_path):
-    with kept(cluster, tmp_path, "base", "redis-everything", EVERYTHING) as deployment:
+    with kept(
+        cluster, folder=tmp_path, environment="base", name="redis-everything", more=EVERYTHING
+    ) as deployment:
         deployment.application.until(lambda status: gitops.last_synced(status) != "")
         deployment.application.until(lambda status: gitops.state(status)[0] == "Synced")
         seen = gitops.compared(deployment.application.statuses(), 2)

@@ -97,7 +97,14 @@ class Moving:
         with (
             api.connect(request, spec) as (cluster, resolved_spec),
             Journal(folder / "undo") as journal,
-            LoadPods(cluster, resolved_spec, images, journal, "test", away_from=None) as load_pods,
+            LoadPods(
+                cluster=cluster,
+                spec=resolved_spec,
+                images=images,
+                journal=journal,
+                name="test",
+                away_from=None,
+            ) as load_pods,
         ):
             yield cluster, load_pods
 

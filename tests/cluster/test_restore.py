@@ -81,7 +81,7 @@ def piped(words):
 
 def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bucket, tmp_path):
     # The image of Sturdis has no server that reads the data of the deployment's Redis 8.0.
-    with archived(cluster, bucket, tmp_path, "", PODS[:1]) as deployed:
+    with archived(cluster, bucket, folder=tmp_path, more="", pods=PODS[:1]) as deployed:
         status, log, one_queue, timed, plan, full_restore, resume = runbook(deployed)
         await_archiver(deployed)
         write(deployed, *add_jobs("mails", 1, 2, 3), *add_jobs("other", 1))
@@ -122,7 +122,7 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
 @pytest.mark.thorough
 def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster, bucket, tmp_path):
     lines = "topology: sentinel\nproxy: {image: null}\n"
-    with archived(cluster, bucket, tmp_path, lines, PODS) as deployed:
+    with archived(cluster, bucket, folder=tmp_path, more=lines, pods=PODS) as deployed:
         store = open_store(deployed.spec.archive.store)
         await_archiver(deployed)
         write(deployed, *add_jobs("mails", 1, 2))

@@ -155,7 +155,12 @@ def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, report_met
         return printed
 
     closed = "access: {passwordSecret: redis-auth}\nstorage: {size: 1Gi}\n"
-    with argocd.running(), gitops.kept(cluster, tmp_path, "base", "queue", closed) as kept:
+    with (
+        argocd.running(),
+        gitops.kept(
+            cluster, folder=tmp_path, environment="base", name="queue", more=closed
+        ) as kept,
+    ):
         kept.application.until(lambda status: gitops.state(status)[0] == "Synced")
         keys = ("password", "exporter-password", "sturdis-password")
         values = (f"--from-literal={key}={secrets.token_hex(12)}" for key in keys)

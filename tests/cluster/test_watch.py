@@ -56,7 +56,7 @@ def test_reports_queue_without_workers_with_a_pod_command(cluster, tmp_path):
 @pytest.mark.thorough
 def test_printed_undo_works_and_keeps_new_ids(cluster, bucket, tmp_path):
     watch_config = "monitoring: {watch: {secret: urls, every: 3s}}\n"
-    with archived(cluster, bucket, tmp_path, watch_config, PODS[:1]) as deployed:
+    with archived(cluster, bucket, folder=tmp_path, more=watch_config, pods=PODS[:1]) as deployed:
         notify = "--from-literal=STURDIS_NOTIFY=http://127.0.0.1:8099/"
         deployed.kubectl("create", "secret", "generic", "urls", notify)
         deployed.kubectl("rollout", "status", WATCH, "--timeout=180s")

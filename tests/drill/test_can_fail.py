@@ -63,7 +63,9 @@ def unexcused() -> drills.Drill:
 
 def taken(*, everything: bool) -> drills.Drill:
     """One that went with destroyed bytes, or with all of the data."""
-    gone = Destroyed(9_800, 1, 100, () if everything else ("lost",), everything)
+    gone = Destroyed(
+        at=9_800, round=1, size=100, uuids=() if everything else ("lost",), everything=everything
+    )
     lost = (*drills.acknowledged("lost", 9_500), *drills.killed(1, 9_700), gone)
     return drills.drill(*drills.acknowledged("fine", 5), drills.done("fine"), *lost)
 

@@ -53,7 +53,7 @@ class LeftBadly:
 @pytest.mark.parametrize(("kills", "verdict"), [(1, Verdict.UNKNOWN), (99, Verdict.FAIL)])
 def test_teardown_error_hides_no_failure(kills, verdict, tmp_path):
     scenario = drill_scenario.read(KILLS % kills, source="kills.yaml")
-    run = DrillRun(scenario, 1, 1, tmp_path, "kills")
+    run = DrillRun(scenario=scenario, seed=1, rounds=1, folder=tmp_path, name="kills")
     outcome, _survey = drill_run.run_on(LeftBadly(), run)
     assert outcome.verdict is verdict
     assert "a load did not end: it hung" in outcome.reasons

@@ -44,7 +44,9 @@ def test_placeholders_are_filled_without_a_shell():
 
 
 def test_placeholders_are_not_expanded_twice():
-    named = NodeServer("{pod}", "redis", "redis-0", "a-uid", "an-id")
+    named = NodeServer(
+        node="{pod}", namespace="redis", pod="redis-0", pod_uid="a-uid", container_id="an-id"
+    )
     assert hooks.about(("{node}",), named) == ("{pod}",)
 
 
@@ -95,4 +97,6 @@ def test_command_without_a_pod_targets_the_node(command, is_of_node):
 
 
 def drill(fault: Fault) -> Scenario:
-    return Scenario("a-drill", "It holds.", fault, "It is undone.", ())
+    return Scenario(
+        name="a-drill", hypothesis="It holds.", fault=fault, undo="It is undone.", needs=()
+    )

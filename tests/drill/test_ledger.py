@@ -153,7 +153,10 @@ def test_reports_parent_started_before_its_children():
 
 
 def test_reports_delayed_job_started_early():
-    add_events = Intent(1000, "a", "queue", "delayed", 500), Acknowledged(1001, "a", "1")
+    add_events = (
+        Intent(at=1000, uuid="a", queue="queue", kind="delayed", delay=500),
+        Acknowledged(1001, "a", "1"),
+    )
     assert account(drill(*add_events, started("a", 1499))).delayed_early == ()  # clients round
     assert account(drill(*add_events, started("a", 1498))).delayed_early == ("a",)
     assert account(drill(*add_events)).last_due == 1500
@@ -217,7 +220,7 @@ def test_counts_workers_stuck_after_a_kill(hanging, seconds, idle):
             for event in (
                 Intent(time_ms, str(number), queue, "plain"),
                 Acknowledged(time_ms, str(number), str(number)),
-                Done(time_ms, str(number), str(number), worker, 1),
+                Done(at=time_ms, uuid=str(number), job_id=str(number), worker=worker, starts=1),
             )
         ),
     )

@@ -126,7 +126,7 @@ def test_verdict_waits_for_stalled_jobs():
 
 
 def test_verdict_waits_for_delayed_jobs():
-    late = Intent(10_000, "in-doubt", "queue", "delayed", 5000)
+    late = Intent(at=10_000, uuid="in-doubt", queue="queue", kind="delayed", delay=5000)
     assert judge(late, at=14_999).verdict is Verdict.UNKNOWN
     assert judge(late, at=15_000).verdict is Verdict.PASS
 
@@ -156,7 +156,7 @@ def test_final_redis_state_is_reported_and_judged(found, expected):
 def test_jobs_out_of_order_fail():
     parent = Intent(9, "child", "queue", "child", parent="fine")
     assert judge(parent, started("fine", 20)).verdict is Verdict.FAIL
-    early = Intent(10, "early", "queue", "delayed", 500)
+    early = Intent(at=10, uuid="early", queue="queue", kind="delayed", delay=500)
     assert judge(early, started("early", 20)).verdict is Verdict.FAIL
 
 

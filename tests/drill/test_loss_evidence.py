@@ -50,7 +50,16 @@ def kill(
 
 
 def cut(*jobs: str, longest: int = 5, lost: int = 100, at: int = AT, number: int = 1) -> PowerCut:
-    return PowerCut(at, number, at - 500, longest, lost, 200, jobs, len(jobs))
+    return PowerCut(
+        at=at,
+        round=number,
+        synced_at=at - 500,
+        longest_fsync=longest,
+        lost=lost,
+        unsynced=200,
+        uuids=jobs,
+        at_stake=len(jobs),
+    )
 
 
 def lost(at: int, job_id: str = "1") -> tuple[Event, ...]:
@@ -144,7 +153,7 @@ def test_job_that_survived_one_kill_was_not_buffered():
 
 def test_finishing_after_the_kill_does_not_prove_the_job_survived():
     began = drills.started("lost", SERVED - 9)
-    ended = FailedOnPurpose(SERVED + 1, "lost", "1", "worker", 1)
+    ended = FailedOnPurpose(at=SERVED + 1, uuid="lost", job_id="1", worker="worker", starts=1)
     parts = (*lost(AT - 10), *kill("lost"), began, ended, *kill(at=AT + 5_000, number=2))
     (loss,) = ledger.losses(account(left(*parts).events, left(*parts).survey))
     assert loss.kill is not None

@@ -64,7 +64,7 @@ def test_compares_configurations_and_marks_those_not_run():
         KILLS, configuration="seed", lost=5, excused=1, verdict=Verdict.FAIL
     )
     torn = Batch(
-        "torn-multi", "redis 7.0.15", 1, 1, Verdict.FAIL, 0, 0, 0, 0, 0,
+        drill="torn-multi", server="redis 7.0.15", seed=1, rounds=1, verdict=Verdict.FAIL, acknowledged=0, lost=0, rounds_lost=0, excused=0, rounds_excused=0,
         configuration="seed", reasons=("lost 69 of 88 cuts; expected 0", "another"),
     )  # fmt: skip
     ours = msgspec.structs.replace(

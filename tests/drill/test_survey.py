@@ -109,5 +109,9 @@ def test_counts_job_that_moves_during_the_survey(server, address):
 def test_refused_read_is_not_an_empty_server(server):
     server.call("ACL", "SETUSER", "blind", "on", ">word", "~*", "+@all", "-scan")
     with pytest.raises(TargetError) as exc_info:
-        survey.take(Address(LOOPBACK, server.port, 0, "blind", "word"), PREFIX, [QUEUE])
+        survey.take(
+            Address(host=LOOPBACK, port=server.port, db=0, username="blind", password="word"),
+            PREFIX,
+            [QUEUE],
+        )
     assert exc_info.value.code == "target.refused"

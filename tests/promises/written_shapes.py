@@ -151,7 +151,9 @@ def journal_object_names(_written):
 
 
 def replication_stamp(_written):
-    *_library, line = stamp.Stamp(1, 2, "a.b", "a.c", 3).code.splitlines()
+    *_library, line = stamp.Stamp(
+        term=1, sequence=2, history="a.b", parent="a.c", branch=3
+    ).code.splitlines()
     yield f"{VERSION} {stamp.PREFIX.split()[-1]}"
     yield from _examples(library=stamp.LIBRARY, line=line)
 

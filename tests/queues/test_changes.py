@@ -51,7 +51,9 @@ def carry_out(
 ) -> int:
     """Change jobs without saving them, and give how many were changed."""
     places = dict.fromkeys(ids, b"")
-    steps = changes.change(link, action, queue, state, places, export=Export(None), release=release)
+    steps = changes.change(
+        link, action, queue, state=state, places=places, export=Export(None), release=release
+    )
     return sum(len(step.changed) for step in steps)
 
 
@@ -89,8 +91,12 @@ def test_changes_match_bullmq(changed, change, found):
         if part == "waiting" and found == "paused" and release < 6:
             part = "paused"
         job_ids = [job.encode() for job in ids]
-        assert carry_out(link, action, ours, part, job_ids, release=release) == len(ids)
-        assert carry_out(link, action, ours, part, job_ids, release=release) == 0, "once"
+        assert carry_out(link, action, queue=ours, state=part, ids=job_ids, release=release) == len(
+            ids
+        )
+        assert carry_out(link, action, queue=ours, state=part, ids=job_ids, release=release) == 0, (
+            "once"
+        )
     if (release, change, found) == (releases.BULL, "retry", "paused"):  # it loses them when resumed
         assert pausing.resume(link, ours, release)
         assert {*FAILED, "waits"} < set(texts(link.call("LRANGE", ours.key("wait"), 0, -1)))
@@ -110,7 +116,9 @@ def test_removed_jobs_are_restored_unchanged(changed, found, is_lost, tmp_path):
     search = Search(["completed", "failed", "delayed", "waiting", "prioritized"])
     with Export(file) as export:
         selected = find.select(find.find(link, queue, search, lambda _total: None))
-        *_, removed = find.change(link, queue, "remove", selected, export, release=release)
+        *_, removed = find.change(
+            link, queue, action="remove", selected=selected, export=export, release=release
+        )
     assert standing(state(link, queue)) == {"failed": [], "waiting": []}
     if is_lost:
         for key in texts(link.call("KEYS", queue.key("*"))):
@@ -154,7 +162,7 @@ def test_keeps_child_of_a_waiting_parent(changed):
     if release == releases.BULL:
         pytest.skip("Bull 3 has no flows")
     queue = Queue("bull", "clean-open-ours")
-    assert carry_out(link, "remove", queue, "failed", [b"child"]) == 0
+    assert carry_out(link, action="remove", queue=queue, state="failed", ids=[b"child"]) == 0
     assert count(link.call("EXISTS", queue.key("child"))) == 1
 
 
@@ -190,7 +198,7 @@ def test_keeps_queue_keys_named_like_job_keys(link):
     fail(link, other, "1", "processed", "logs")
     before = state(link, other)
     link.call("ZADD", queue.key("b:unsuccessful"), 3, "bull:children:7")
-    assert carry_out(link, "remove", queue, "failed", [b"b"]) == 1
+    assert carry_out(link, action="remove", queue=queue, state="failed", ids=[b"b"]) == 1
     assert state(link, other) == before
 
 
@@ -203,7 +211,7 @@ def test_failed_children_are_restored_with_their_parent(link, tmp_path):
         for jobs in reader.read(link, queue, {b"1": b"2"}):
             export.save(queue, "failed", jobs, release=6)
         export.sync()
-    assert carry_out(link, "remove", queue, "failed", [b"1"]) == 1
+    assert carry_out(link, action="remove", queue=queue, state="failed", ids=[b"1"]) == 1
     assert put_back(link, tmp_path / "jobs") == 1
     assert state(link, queue) == before
     assert link.call("ZSCORE", queue.key("1:unsuccessful"), "bull:children:8") == b"4"
@@ -262,7 +270,9 @@ def test_many_jobs_are_retried_in_their_order(link):
     for name in names:
         link.call("ZADD", queue.key("failed"), 1000 - int(name), name)
     selection = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
-    *_, retried = find.change(link, queue, "retry", selection, Export(None), release=6)
+    *_, retried = find.change(
+        link, queue, action="retry", selected=selection, export=Export(None), release=6
+    )
     assert retried == len(names)
     assert line(link, queue) == names
 
@@ -285,7 +295,17 @@ def test_keeps_bull_job_with_marker_like_id(link):
     link.call("HSET", queue.key("later"), "name", "x", "opts", "{}", "timestamp", 1)
     link.call("ZADD", queue.key("delayed"), 4_000_000_000_000 * 0x1000, "later")
     link.call("LPUSH", queue.key("wait"), "0:orders:41")
-    assert carry_out(link, "promote", queue, "delayed", [b"later"], release=releases.BULL) == 1
+    assert (
+        carry_out(
+            link,
+            action="promote",
+            queue=queue,
+            state="delayed",
+            ids=[b"later"],
+            release=releases.BULL,
+        )
+        == 1
+    )
     assert line(link, queue) == ["later", "0:orders:41"]
 
 
@@ -308,7 +328,9 @@ def test_the_next_job_of_a_scheduler_waits_for_its_time(link):
     link.call("HSET", queue.key(job), "rjk", "report")
     link.call("ZADD", queue.key("repeat"), 4000000000000, "report")
     job_ids = [job.encode(), b"once"]
-    assert carry_out(link, "promote", queue, "delayed", job_ids, release=6) == 1
+    assert (
+        carry_out(link, action="promote", queue=queue, state="delayed", ids=job_ids, release=6) == 1
+    )
     assert link.call("ZRANGE", queue.key("delayed"), 0, -1) == (job.encode(),)
 
 
@@ -330,7 +352,17 @@ def test_the_next_job_of_an_older_repeatable_stays(link, package):
     subprocess.run([tiers.program("node"), "-e", REPEAT, port, str(packages), package], check=True)
     queue = Queue("bull", "nightly")
     (job,) = link.call("ZRANGE", queue.key("delayed"), 0, -1)
-    assert carry_out(link, "remove", queue, "delayed", [job], release=PACKAGES[package]) == 0
+    assert (
+        carry_out(
+            link,
+            action="remove",
+            queue=queue,
+            state="delayed",
+            ids=[job],
+            release=PACKAGES[package],
+        )
+        == 0
+    )
     assert link.call("ZRANGE", queue.key("delayed"), 0, -1) == (job,)
 
 
@@ -340,7 +372,7 @@ def saved_jobs(link: Link, file: Path) -> list[bytes]:
     fail(link, queue, "1", "2", "3")
     with Export(file) as export:
         selected = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
-        list(find.change(link, queue, "remove", selected, export, release=6))
+        list(find.change(link, queue, action="remove", selected=selected, export=export, release=6))
     return file.read_bytes().splitlines(keepends=True)
 
 
@@ -375,7 +407,9 @@ def test_saved_but_unremoved_job_is_never_restored(link, tmp_path):
     selected = find.select(find.find(link, queue, Search(["failed"]), lambda _total: None))
     link.call("ZREM", queue.key("failed"), "2")
     with Export(tmp_path / "jobs") as export:
-        assert [*find.change(link, queue, "remove", selected, export, release=6)] == [2]
+        assert [
+            *find.change(link, queue, action="remove", selected=selected, export=export, release=6)
+        ] == [2]
     link.call("DEL", queue.key("2"))
     assert put_back(link, tmp_path / "jobs") == 2
     assert link.call("ZRANGE", queue.key("failed"), 0, -1) == (b"1", b"3")
@@ -395,7 +429,17 @@ def test_interrupted_restore_adds_a_waiting_job_once(link, tmp_path):
     queue, file = Queue("bull", "mails"), tmp_path / "jobs"
     with Export(file) as export:
         places = wait(link, queue, 3)
-        list(changes.change(link, "remove", queue, "waiting", places, export=export, release=6))
+        list(
+            changes.change(
+                link,
+                action="remove",
+                queue=queue,
+                state="waiting",
+                places=places,
+                export=export,
+                release=6,
+            )
+        )
 
     def stop(back: int) -> None:
         if back == 2:
@@ -419,7 +463,15 @@ def test_job_only_saved_by_a_killed_remove_is_not_restored(link, tmp_path):
     queue, file = Queue("bull", "mails"), tmp_path / "jobs"
     with Export(file) as export:
         places = wait(link, queue, 150)
-        steps = changes.change(link, "remove", queue, "waiting", places, export=export, release=6)
+        steps = changes.change(
+            link,
+            action="remove",
+            queue=queue,
+            state="waiting",
+            places=places,
+            export=export,
+            release=6,
+        )
         removed = len(next(steps).changed)
         file.with_name("killed").write_bytes(file.read_bytes())
         steps.close()
@@ -437,7 +489,16 @@ def test_restored_parent_gets_result_of_a_finished_child(link, tmp_path):
         link.call("SADD", queue.key("1:dependencies"), f"bull:children:{child}")
         link.call("HSET", f"bull:children:{child}", "timestamp", 1)
     with Export(file) as export:
-        list(changes.change(link, "remove", queue, "failed", {b"1": b"2"}, export=export))
+        list(
+            changes.change(
+                link,
+                action="remove",
+                queue=queue,
+                state="failed",
+                places={b"1": b"2"},
+                export=export,
+            )
+        )
     link.call("HSET", "bull:children:8", "finishedOn", 3, "returnvalue", '"done"')
     assert put_back(link, file) == 1
     assert link.call("SMEMBERS", queue.key("1:dependencies")) == (b"bull:children:7",)

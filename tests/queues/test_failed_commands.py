@@ -83,7 +83,7 @@ def each_failure(link, fault, part):
 
 def error_of(link, action, state, release, export):
     try:
-        change(link, action, state, release, export)
+        change(conn=link, action=action, searched=state, release=release, export=export)
     except TargetError as error:
         return error
     return None
@@ -95,7 +95,9 @@ def error_of(link, action, state, release, export):
 @pytest.mark.parametrize(("action", "part"), [("retry", "failed"), ("promote", "delayed")])
 def test_job_moves_atomically(link, action, part, release, fault):
     for failing in each_failure(link, fault, part):
-        error = error_of(failing, action, part, release, Export(None))
+        error = error_of(
+            link=failing, action=action, state=part, release=release, export=Export(None)
+        )
         assert whole_jobs(link) == ["1", "2", "3"]
         assert error or not states(link)[part]
         if "3" in states(link)[part]:
@@ -112,7 +114,7 @@ def test_undo_restores_jobs_of_a_failed_removal(link, state, fault, tmp_path):
     for number, failing in enumerate(each_failure(link, fault, part)):
         file, before = tmp_path / str(number), states(link)
         with Export(file) as export:
-            error = error_of(failing, "remove", state, 6, export)
+            error = error_of(link=failing, action="remove", state=state, release=6, export=export)
         if fault == "full":
             assert (error, whole_jobs(link)) == (None, [])
         if fault == "refused":
@@ -128,7 +130,9 @@ def test_cleaning_by_rank_says_what_it_has_deleted(link, fault):
     for failing in each_failure(link, fault, "failed"):
         before = states(link)
         try:
-            deleted = changes.clean_oldest(failing, QUEUE, "failed", 9, 0).changed
+            deleted = changes.clean_oldest(
+                link=failing, queue=QUEUE, state="failed", before_ms=9, skipped=0
+            ).changed
         except TargetError:
             assert (fault, states(link)) == ("refused", before)
             deleted = ()

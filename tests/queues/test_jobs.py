@@ -221,7 +221,13 @@ def test_the_list_is_whole_and_in_order_after_every_step(link, share):
     model = waiting(link)
     to_remove = {job: b"" for job in model if rng.random() < share}
     steps = changes.change(
-        link, "remove", QUEUE, "waiting", to_remove, export=Export(None), release=6
+        link,
+        action="remove",
+        queue=QUEUE,
+        state="waiting",
+        places=to_remove,
+        export=Export(None),
+        release=6,
     )
     for number, step in enumerate(steps):
         gone = set(step.changed)
@@ -283,7 +289,14 @@ def test_with_a_worker_each_job_is_removed_or_runs_once_in_order(server, link, t
         try:
             processed_jobs = [worker.stdout.readline().strip()]
             with Export(tmp_path / "jobs") as export:
-                steps = changes.change(link, "remove", QUEUE, "waiting", to_remove, export=export)
+                steps = changes.change(
+                    link,
+                    action="remove",
+                    queue=QUEUE,
+                    state="waiting",
+                    places=to_remove,
+                    export=export,
+                )
                 removed = {job for step in steps for job in step.changed}
             while processed_jobs[-1] not in {all_jobs[-1], b""}:
                 processed_jobs.append(worker.stdout.readline().strip())

@@ -68,7 +68,7 @@ def work(conn: Link, task: str, release: int, file: Path) -> None:
     elif task == "restore":
         put_back(conn, file)
     else:
-        change(conn, action, searched, release, Export(None))
+        change(conn, action, searched, release=release, export=Export(None))
 
 
 def places(conn: Link) -> list[str]:
@@ -95,7 +95,9 @@ def test_missing_permission_is_named_and_loses_no_job(server, task, tmp_path):
     """The advice is then typed as it is printed."""
     running, release = server
     refusals = {
-        lacking: try_without(lacking, task, running, release, tmp_path / lacking)
+        lacking: try_without(
+            lacking, task, server=running, release=release, file=tmp_path / lacking
+        )
         for lacking in WRITES
     }
     assert any(refusals.values())
@@ -111,7 +113,9 @@ def try_without(lacking: str, task: str, server: Server, release: int, file: Pat
         fill(admin)
         if task == "restore":
             with Export(file) as export:
-                change(admin, "remove", "failed", release, export)
+                change(
+                    conn=admin, action="remove", searched="failed", release=release, export=export
+                )
         before = state(admin, QUEUE)
         admin.call("ACL", "SETUSER", "app", f"-{lacking}")
         with Link(Address(LOOPBACK, server.port, username="app", password="x")) as conn:
@@ -150,7 +154,7 @@ def test_foreign_key_aborts_a_change_before_it_starts(server, part, tmp_path):
     with Link(Address(LOOPBACK, running.port)) as conn:
         fill(conn)
         with Export(tmp_path / "jobs") as export:
-            change(conn, "remove", "failed", 6, export)
+            change(conn, action="remove", searched="failed", release=6, export=export)
         conn.call("SET", QUEUE.key(part), "x")
         before = state(conn, QUEUE)
         for task in ("promote", "restore"):
@@ -166,7 +170,7 @@ def test_full_server_allows_pause_and_retry_but_not_restore(server, tmp_path):
     with Link(Address(LOOPBACK, running.port)) as conn:
         fill(conn)
         with Export(tmp_path / "jobs") as export:
-            change(conn, "remove", "delayed", release, export)
+            change(conn, action="remove", searched="delayed", release=release, export=export)
         conn.call("CONFIG", "SET", "maxmemory", 1)
         before = state(conn, QUEUE)
         with pytest.raises(TargetError) as exc_info:

@@ -139,14 +139,14 @@ def end_with_clock_ahead(store: Store) -> int:
     )
     body = wire.select(position.db)
     head = SegmentHead(
-        position.number,
-        position.history,
-        position.offset,
-        position.offset,
-        position.db,
-        time_ms,
-        position.previous,
-        len(body),
+        number=position.number,
+        history=position.history,
+        start=position.offset,
+        end=position.offset,
+        db=position.db,
+        time_ms=time_ms,
+        previous=position.previous,
+        size=len(body),
     )
     name = f"{position.chain}/{SegmentObject(Place(position.number, position.offset, position.time_ms))}"
     store.create(name, segments.packed_segment(head, body)[0])

@@ -53,18 +53,22 @@ def acknowledged(uuid: str, at: int = 10, job_id: str = "1") -> tuple[Intent, Ac
 def started(
     uuid: str, at: int = 20, *, job_id: str = "1", starts: int = 1, attempts: int = 0
 ) -> Started:
-    return Started(at, uuid, job_id, "worker", starts, attempts)
+    return Started(
+        at=at, uuid=uuid, job_id=job_id, worker="worker", starts=starts, attempts=attempts
+    )
 
 
 def done(uuid: str, at: int = 30, *, job_id: str = "1", starts: int = 1) -> Done:
-    return Done(at, uuid, job_id, "worker", starts)
+    return Done(at=at, uuid=uuid, job_id=job_id, worker="worker", starts=starts)
 
 
 def killed(
     number: int, at: int, *, delayed: int | None = 0, pending: bool | None = False
 ) -> tuple[Killed, Served]:
     """Return the events for a server kill and its recovery 100 ms later."""
-    return Killed(at, number, 7, delayed, pending), Served(at + 100, number, 8)
+    return Killed(
+        at=at, round=number, pid=7, delayed_fsyncs=delayed, fsync_pending=pending
+    ), Served(at + 100, number, 8)
 
 
 def made(kind: Callable[..., Part], *values: st.SearchStrategy[Any]) -> st.SearchStrategy[Part]:

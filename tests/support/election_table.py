@@ -13,7 +13,7 @@ def of(lineage, text):
 
 
 def unstamped(after, exact=1, written=0):
-    return line("whole", 0, 0, after, exact, written)
+    return line(state="whole", term=0, sequence=0, after=after, exact=exact, written=written)
 
 
 WHOLE, BEHIND = line(), line(sequence=3, after=9000)

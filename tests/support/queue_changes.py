@@ -61,4 +61,13 @@ def put_back(conn: Link, file: Path) -> int:
 
 def change(conn: Link, action: Any, searched: str, release: int, export: Export) -> None:
     selection = find.select(find.find(conn, QUEUE, Search([searched]), lambda _total: None))
-    list(find.change(conn, QUEUE, action, selection, export, release=release))
+    list(
+        find.change(
+            link=conn,
+            queue=QUEUE,
+            action=action,
+            selected=selection,
+            export=export,
+            release=release,
+        )
+    )

@@ -86,7 +86,9 @@ class Pod:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Link]:
-        with started(self.shell, self.folder, self.spec, self.environ, self.port) as server:
+        with started(
+            self.shell, self.folder, self.spec, environ=self.environ, port=self.port
+        ) as server:
             password = self.environ.get("REDISCLI_AUTH")
             with Link(Address(LOOPBACK, server.port, password=password)) as conn:
                 yield conn

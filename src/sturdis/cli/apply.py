@@ -90,7 +90,12 @@ def command(
     loaded_spec = load.load_spec(spec_file, environment)
     spec = _in_namespace(loaded_spec, namespace)
     target = ClusterRequest(context, namespace, commands=typed_spec(spec_file, environment))
-    progress, line = _ApplyProgress(output, spec, adopt, dry_run, yes, prepare), WaitingLine(output)
+    progress, line = (
+        _ApplyProgress(
+            output=output, spec=spec, adopt=adopt, dry_run=dry_run, yes=yes, prepare=prepare
+        ),
+        WaitingLine(output),
+    )
     run_apply = functools.partial(run.apply, adopt=adopt, seconds=seconds, waiting=line.show)
 
     def on_step_done(step: "Step") -> None:

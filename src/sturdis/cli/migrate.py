@@ -128,8 +128,10 @@ def command(
     goal = _goal(confirm=confirm, abort=abort, forward=forward, copies=copies)
     subcommand = ("migrate", "--from", source, "--to", target or "ADDRESS")
     old, spec = place.reach.server(output, source, *subcommand), place.spec
-    new = _new_server(output, target, place, to_password_file, subcommand)
-    with _Progress(output, forward, dry_run, yes, StageLine(output)) as progress:
+    new = _new_server(output, target, place, password_file=to_password_file, subcommand=subcommand)
+    with _Progress(
+        output=output, forward=forward, dry_run=dry_run, yes=yes, line=StageLine(output)
+    ) as progress:
         confirm_plan, show_stage = progress.confirm, progress.line.show
         if forward and isinstance(new, TargetRequest):
             run.forward(

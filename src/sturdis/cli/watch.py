@@ -166,7 +166,14 @@ def command(
         deployment_of(spec, name, link, board),
     )
     settings = Settings(
-        every, notify_urls, ping_url, state, archive, ignore_rules, repeat, error_texts
+        every=every,
+        notify=notify_urls,
+        heartbeat=ping_url,
+        state=state,
+        archive=archive,
+        ignore=ignore_rules,
+        repeat=repeat,
+        error_texts=error_texts,
     )
     settings = replace(settings, expect=stated(expect, spec), deployment=deployment)
     settings = replace(settings, spec_error="" if spec else _spec_error())

@@ -297,8 +297,8 @@ def _entries(jobs: Sequence[History], kills: Sequence[int]) -> Iterator[Accounte
             if detail == JobState.WAITING_CHILDREN.value and job.uuid in blocked_parents:
                 outcome = Fate.HELD
             yield AccountedJob(
-                job.uuid, job.acknowledged.at, outcome, job.seen_at, detail,
-                job.intent.at if job.intent else 0, id_collisions.get(job.uuid, ""),
+                uuid=job.uuid, acknowledged_at=job.acknowledged.at, fate=outcome, seen_at=job.seen_at, detail=detail,
+                asked_at=job.intent.at if job.intent else 0, taken_for=id_collisions.get(job.uuid, ""),
             )  # fmt: skip
 
 
@@ -460,7 +460,12 @@ def _loss(entry: AccountedJob, account: Account) -> LostJob:
     cut = account.power_cuts.get(kill.round)
     late = _is_late(kill, entry, account) and not _is_in_power_cut(kill, entry, account)
     return LostJob(
-        entry, kill, _destroyer_of(entry, account), cut, confirmed_kill is not None, late
+        entry=entry,
+        kill=kill,
+        destroyed=_destroyer_of(entry, account),
+        cut=cut,
+        named=confirmed_kill is not None,
+        late=late,
     )
 
 

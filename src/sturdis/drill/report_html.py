@@ -84,7 +84,12 @@ def _phases(drill_report: Report, scale_x: X) -> Iterator[str]:
         number = f" {phase.round}" if phase.round else ""
         title = f"{phase.part.value}{number}: {phase.until - phase.at}ms"
         yield pages.band(
-            f"phase-{phase.part.value}", left, right, TOP, ERRORS_FLOOR - TOP, title=title
+            kind=f"phase-{phase.part.value}",
+            left=left,
+            right=right,
+            top=TOP,
+            height=ERRORS_FLOOR - TOP,
+            title=title,
         )
         if phase.part is PhaseName.FAULT and drill_report.run.rounds <= MOST_NAMED:
             yield f'<text x="{left}" y="{TOP - 4}">fault{number}</text>'
@@ -124,7 +129,12 @@ def _errors(drill_report: Report, scale_x: X) -> Iterator[str]:
             floor = round(floor - height, 2)
             title = f"{count} {name.replace('-', ' ')}"
             yield pages.band(
-                name, scale_x(bucket.at), scale_x(bucket.at + step), floor, height, title=title
+                kind=name,
+                left=scale_x(bucket.at),
+                right=scale_x(bucket.at + step),
+                top=floor,
+                height=height,
+                title=title,
             )
     yield f'<text x="2" y="{ERRORS_TOP + 8}">{peak}</text>'
 

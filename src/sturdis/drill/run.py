@@ -127,8 +127,8 @@ def run_drills(
         for name in drills or _all_for(target):
             scenario = scenario_files.find(name)
             folder = store.new_folder(scenario.name, seed)
-            run = _drill_run(scenario, seed, rounds, folder, modules)
-            runs.append(_run_stored(target, run, name, choices, notify))
+            run = _drill_run(scenario, seed, rounds, folder=folder, modules=modules)
+            runs.append(_run_stored(target, run, name, choices=choices, notify=notify))
             if runs[-1].verdict is Verdict.PASS and not keep:
                 store.forget_data(folder)
         return tuple(runs)
@@ -210,7 +210,14 @@ def _drill_run(
     from sturdis.drill.stage import DrillRun
 
     rounds = scenario.rounds if rounds is None else rounds
-    return DrillRun(scenario, seed, rounds, folder, uuid4().hex, modules)
+    return DrillRun(
+        scenario=scenario,
+        seed=seed,
+        rounds=rounds,
+        folder=folder,
+        name=uuid4().hex,
+        modules=modules,
+    )
 
 
 def _run_stored(
@@ -344,9 +351,16 @@ def drill(
         _target(choices) as target,
         nullcontext(folder) if folder else tempfile.TemporaryDirectory() as run_dir,
     ):
-        return run_on(target, _drill_run(resolved_scenario, seed, rounds, Path(run_dir), modules))[
-            0
-        ]
+        return run_on(
+            target,
+            _drill_run(
+                scenario=resolved_scenario,
+                seed=seed,
+                rounds=rounds,
+                folder=Path(run_dir),
+                modules=modules,
+            ),
+        )[0]
 
 
 @contextmanager

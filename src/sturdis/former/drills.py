@@ -89,7 +89,13 @@ def drill(
     scenario = scenario_files.find(named)
     load = scenario.load and replace(scenario.load, **changes.load)
     scenario = replace(scenario, load=load, **changes.scenario)
-    choices = Choices(target, server, guarded, configuration, changes.modules)
+    choices = Choices(
+        target=target,
+        server=server,
+        guarded=guarded,
+        configuration=configuration,
+        modules=changes.modules,
+    )
     with nullcontext(folder) if folder else tempfile.TemporaryDirectory() as name:
         run_dir = Path(name)
         result = run.drill(

@@ -88,21 +88,21 @@ def recover_from_stream(
         }
 
     return Recovered(
-        summary.events,
-        summary.start_ms,
-        summary.end_ms,
-        summary.gaps,
-        [queue_loss.queue for queue_loss in queue_losses if not queue_loss.is_empty],
-        sum(outcome.jobs["back"] for outcome in summary.outcomes),
-        get_example_ids("removed"),
-        {
+        events=summary.events,
+        start_ms=summary.start_ms,
+        end_ms=summary.end_ms,
+        gaps=summary.gaps,
+        queues=[queue_loss.queue for queue_loss in queue_losses if not queue_loss.is_empty],
+        back=sum(outcome.jobs["back"] for outcome in summary.outcomes),
+        removed=get_example_ids("removed"),
+        removed_schedulers={
             outcome.queue: outcome.removed_schedulers
             for outcome in summary.outcomes
             if outcome.removed_schedulers
         },
-        get_example_ids("reused"),
-        get_example_ids("interrupted"),
-        frozenset(
+        reused=get_example_ids("reused"),
+        interrupted=get_example_ids("interrupted"),
+        unlinked=frozenset(
             (queue_loss.queue.db, queue_loss.queue.key(to_text(loss.job.id)))
             for queue_loss in queue_losses
             for loss in queue_loss.restored
@@ -121,7 +121,9 @@ def recover_from_export(
     options: Options,
 ) -> list[Outcome]:
     """Write the exported jobs that are missing from the server and not known to have run."""
-    return exports.find(store, [exports.Part(record, chosen)], link, path, options)
+    return exports.find(
+        store, parts=[exports.Part(record, chosen)], link=link, path=path, options=options
+    )
 
 
 def choose(
@@ -245,7 +247,14 @@ def find_missing(
         if group_lines:
             jobs = [_job(name, line) for name, line in group_lines.items()]
             major_version = next(iter(group_lines.values())).major or 0
-            yield Missing(group.gap, group.queue, group.state, group.ran, jobs, major_version)
+            yield Missing(
+                gap=group.gap,
+                queue=group.queue,
+                state=group.state,
+                ran=group.ran,
+                jobs=jobs,
+                release=major_version,
+            )
 
 
 def _job(name: str, line: JobLine) -> Job:

@@ -51,7 +51,7 @@ def restore_file(
 ) -> None:
     """Show the restore plan for an export file, ask for confirmation, and restore it."""
     values = {name: value for name, value in vars(origin).items() if name != "recovered"}
-    restore_jobs.run(output, server, path, restore_jobs.Origin(**values), choices)
+    restore_jobs.run(output, server, path, origin=restore_jobs.Origin(**values), choices=choices)
 
 
 def run(

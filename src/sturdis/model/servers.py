@@ -489,19 +489,19 @@ DEFECTS: Sequence[Defect] = (
     Defect("redis", (6, 2, 0), OLDEST, _TORN, _GUARD, "valkey#4342", costs_jobs=True),
     Defect("redis", (7, 0, 0), None, _TORN, _GUARD, "valkey#4342", costs_jobs=True, guarded=True),
     Defect(
-        "valkey", (7, 2, 5), TORN_FIXED.version, _TORN, _GUARD, "valkey#4342",
+        product="valkey", first=(7, 2, 5), fixed=TORN_FIXED.version, what=_TORN, do=_GUARD, reference="valkey#4342",
         costs_jobs=True, guarded=True,
     ),
     Defect(
-        "valkey", (8, 0, 1), None,
-        "WAITAOF returns before the fsync has finished",
-        "use appendfsync always if writes must be on disk",
-        "redis#13793", costs_jobs=False,
+        product="valkey", first=(8, 0, 1), fixed=None,
+        what="WAITAOF returns before the fsync has finished",
+        do="use appendfsync always if writes must be on disk",
+        reference="redis#13793", costs_jobs=False,
     ),
     Defect(
-        "valkey", (9, 0, 0), None,
-        "valkey-check-aof rejects the base file that this version writes, and --fix empties it",
-        "never run valkey-check-aof --fix on the manifest", "valkey#4739", costs_jobs=False,
+        product="valkey", first=(9, 0, 0), fixed=None,
+        what="valkey-check-aof rejects the base file that this version writes, and --fix empties it",
+        do="never run valkey-check-aof --fix on the manifest", reference="valkey#4739", costs_jobs=False,
     ),
 )  # fmt: skip
 """Known server bugs, reproduced on the test matrix and on Valkey 8.0.1 (WAITAOF)."""

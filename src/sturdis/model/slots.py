@@ -95,7 +95,14 @@ def _node(line: str) -> Node:
     slots = [_range(part) for part in parts if not part.startswith("[")]
     host = address.partition("@")[0]
     _ports, hostname, *_more = *address.split(","), ""
-    return Node(node, host, frozenset(flags.split(",")), master, tuple(slots), hostname)
+    return Node(
+        id=node,
+        address=host,
+        flags=frozenset(flags.split(",")),
+        master=master,
+        slots=tuple(slots),
+        hostname=hostname,
+    )
 
 
 def _range(part: str) -> range:

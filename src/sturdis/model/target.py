@@ -223,7 +223,13 @@ def choose(
     address = _with_password(_with_tls(address, request.tls), request, environ)
     master_name = request.master_name or environ.get(MASTER_NAME_VARIABLE) or None
     return ResolvedTarget(
-        address, running, commands, origin, master_name, request.on_billed, request.on_eviction_risk
+        address=address,
+        running=running,
+        commands=commands,
+        origin=origin,
+        master_name=master_name,
+        on_billed=request.on_billed,
+        on_eviction_risk=request.on_eviction_risk,
     )
 
 

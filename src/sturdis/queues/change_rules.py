@@ -96,8 +96,8 @@ def plan(
     """
     major, unevaluated = releases.release_of(link, queue, release), Unevaluated()
     unchanged: dict[bytes, str] = {}
-    matches = find.find(link, queue, search, searched, unevaluated)
-    selected = find.select(find.changeable(link, queue, action, matches, unchanged))
+    matches = find.find(link, queue, search, searched=searched, unevaluated=unevaluated)
+    selected = find.select(find.changeable(link, queue, action, found=matches, stayed=unchanged))
     skipped = _skipped(link, queue, search, [unchanged, *selected.places.values()])
     if skipped and not (selected.count or unchanged):
         raise UsageError(
@@ -108,15 +108,15 @@ def plan(
             "state with --state",
         )
     return Plan(
-        action,
-        queue,
-        selected,
-        major,
-        unevaluated,
-        skipped,
-        unchanged,
-        resets_attempts,
-        search.states,
+        action=action,
+        queue=queue,
+        selected=selected,
+        release=major,
+        unevaluated=unevaluated,
+        skipped=skipped,
+        stayed=unchanged,
+        resets_attempts=resets_attempts,
+        states=search.states,
     )
 
 
@@ -171,7 +171,12 @@ def carry_out(
     pending = {job: state for state, jobs in positions.items() for job in jobs}
     total = 0
     change = Change(
-        link, wanted.action, wanted.queue, export, wanted.release, wanted.resets_attempts
+        link=link,
+        action=wanted.action,
+        queue=wanted.queue,
+        export=export,
+        release=wanted.release,
+        resets_attempts=wanted.resets_attempts,
     )
     for step in change.steps(positions):
         for job in (*step.changed, *step.reasons):

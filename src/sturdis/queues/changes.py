@@ -85,7 +85,9 @@ def change(
         OutputError: The jobs could not be saved; none was changed.
         TargetError: `target.not_allowed`: the server refused it.
     """
-    yield from Change(link, action, queue, export, release).steps({state: places})
+    yield from Change(link=link, action=action, queue=queue, export=export, release=release).steps(
+        {state: places}
+    )
 
 
 def preview(link: Link, action: Action, queue: Queue, state: str, ids: Sequence[bytes]) -> Step:
@@ -135,7 +137,14 @@ def _step(reply: Reply) -> Step:
         return Step((), (), error=text(reply))
     changed, others, absent, blocked = map(strings, reply[:4])
     reasons = {job: HINDRANCES[why] for job, why in zip(blocked[::2], blocked[1::2], strict=True)}
-    return Step(changed, others, absent, len(reasons), reasons, "".join(map(text, reply[4:])))
+    return Step(
+        changed=changed,
+        others=others,
+        absent=absent,
+        stayed=len(reasons),
+        reasons=reasons,
+        error="".join(map(text, reply[4:])),
+    )
 
 
 @dataclass

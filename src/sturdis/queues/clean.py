@@ -158,7 +158,9 @@ def _finished(link: Link, state: str, counts: dict[Queue, int], before_ms: int) 
         share = memory.of_jobs(link, queue, lists.BY_NAME[state], counts[queue])
         fraction = min(1.0, number / counts[queue])
         size, error = round(fraction * share.size), round(fraction * share.error)
-        yield Part(queue, state, number, size, error, before_ms)
+        yield Part(
+            queue=queue, kind=state, count=number, size=size, error=error, before_ms=before_ms
+        )
 
 
 def _events(link: Link, names: Sequence[Queue]) -> Iterator[Part]:
@@ -230,7 +232,9 @@ def _delete(
     key, skipped_count = part.queue.key(part.kind), 0
     while not should_stop():
         if export.path is None:
-            step = changes.clean_oldest(link, part.queue, part.kind, part.before_ms, skipped_count)
+            step = changes.clean_oldest(
+                link, part.queue, state=part.kind, before_ms=part.before_ms, skipped=skipped_count
+            )
             if not (step.changed or step.others or step.stayed):
                 return
             skipped_count += len(step.others) + step.stayed
@@ -242,7 +246,9 @@ def _delete(
         if not (positions := lists.scores(reply)):
             return
         undeleted = set(positions)
-        for step in changes.change(link, "clean", part.queue, part.kind, positions, export=export):
+        for step in changes.change(
+            link, action="clean", queue=part.queue, state=part.kind, places=positions, export=export
+        ):
             undeleted.difference_update(step.changed)
             yield step
         # The next page skips the jobs that are still there, such as children that a parent awaits.

@@ -81,12 +81,12 @@ def look(link: Link, queue: Queue) -> Detail:
         link, [("ZRANGE", repeat, 0, SHOWN - 1), ("ZCARD", repeat), groups]
     )
     return Detail(
-        snapshot,
-        grouped(failed.newest(link, queue, failed.MAX_JOBS, now_ms)),
-        slowest(_finished(link, queue, "completed", "name", "processedOn")),
-        _workers(link, queue),
-        tuple(_schedulers(link, queue, strings(next_runs), now_ms)),
-        count(scheduler_count),
+        snapshot=snapshot,
+        failures=grouped(failed.newest(link, queue, failed.MAX_JOBS, now_ms)),
+        slowest=slowest(_finished(link, queue, "completed", "name", "processedOn")),
+        workers=_workers(link, queue),
+        schedulers=tuple(_schedulers(link, queue, strings(next_runs), now_ms)),
+        scheduled=count(scheduler_count),
         has_groups=count(has_groups) > 0,
     )
 

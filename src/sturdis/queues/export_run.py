@@ -72,7 +72,11 @@ def export(
         snapshots, coverage = discovery.find(masters, names)
         majors = {snapshot.queue: major_of(snapshot) for snapshot in snapshots}
         stats = write_queues(
-            masters, majors, file, progress, Tally(unread=set() if skips_large else None)
+            masters,
+            majors,
+            file,
+            progress=progress,
+            tally=Tally(unread=set() if skips_large else None),
         )
         if stats.unread:
             jobs = counted(len(stats.unread), "job")
@@ -105,7 +109,12 @@ def write_queues(
         with keyspace.selected(master, db), spill(export_index.SCHEMA) as database:
             index = export_index.Index(database, group)
             exporter = JobExporter(
-                master, group, index, file, tally, progress=lambda: progress(tally.jobs.total())
+                link=master,
+                majors=group,
+                index=index,
+                file=file,
+                tally=tally,
+                progress=lambda: progress(tally.jobs.total()),
             )
             exporter.scan()
             write_jobs(exporter)

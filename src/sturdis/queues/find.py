@@ -175,7 +175,7 @@ def find(
         UsageError: There is no such queue, or the condition is not valid.
     """
     discovery.existing(link, queue)
-    yield from _matching(link, queue, search, searched, unevaluated)
+    yield from _matching(link, queue, search, on_progress=searched, unevaluated=unevaluated)
 
 
 def find_everywhere(
@@ -206,7 +206,13 @@ def find_everywhere(
         with keyspace.selected(link := masters.get_connection(queue), queue.db):
             batch = [
                 *islice(
-                    _matching(link, queue, search, report_progress, queue_unevaluated),
+                    _matching(
+                        link,
+                        queue,
+                        search,
+                        on_progress=report_progress,
+                        unevaluated=queue_unevaluated,
+                    ),
                     most - len(matches),
                 )
             ]
@@ -331,7 +337,7 @@ def changeable(
                 if b"parentKey" in match.job.fields or match.job.id.startswith(b"repeat:")
             ]
             if ids:
-                stayed |= changes.preview(link, action, queue, state, ids).reasons
+                stayed |= changes.preview(link, action, queue, state=state, ids=ids).reasons
             yield from (match for match in batch if match.job.id not in stayed)
 
 
@@ -360,7 +366,9 @@ def change(
         OutputError: Jobs could not be saved; those were not changed.
         TargetError: The server refused a step, or the connection broke.
     """
-    steps = changes.Change(link, action, queue, export, release).steps(selected.places)
+    steps = changes.Change(
+        link=link, action=action, queue=queue, export=export, release=release
+    ).steps(selected.places)
     yield from accumulate(len(step.changed) for step in steps)
 
 

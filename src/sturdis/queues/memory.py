@@ -150,7 +150,11 @@ def _events(link: Link, snapshots: Sequence[QueueSnapshot]) -> Iterator[MemorySh
         if snapshot.events:
             what = f"events in {snapshot.queue}"
             yield MemoryShare(
-                what, snapshot.queue, "events", snapshot.events, snapshot.events_bytes
+                what=what,
+                queue=snapshot.queue,
+                kind="events",
+                count=snapshot.events,
+                size=snapshot.events_bytes,
             )
 
 

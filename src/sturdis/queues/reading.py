@@ -80,7 +80,17 @@ def look_on(masters: Masters, names: Names) -> Sight:
     coverage = search.updated(names.coverage, masters, unread=unreadable)
     read_at = time.monotonic()
     db = masters.entry.db
-    return Sight(read_at, now_ms, by_queue, workers, db, pauses, unreadable, coverage, start_times)
+    return Sight(
+        at=read_at,
+        now_ms=now_ms,
+        figures=by_queue,
+        workers=workers,
+        db=db,
+        pauses=pauses,
+        unreadable=unreadable,
+        coverage=coverage,
+        started_ms=start_times,
+    )
 
 
 def _oldest_starts(conn: Link, busy: Sequence[Queue]) -> dict[Queue, int]:
@@ -132,7 +142,7 @@ def _read_without_script(conn: Link, names: Sequence[Queue]) -> Iterator[QueueFi
 
 def _without_history(snapshot: QueueSnapshot) -> QueueFigures:
     return QueueFigures(
-        snapshot.queue, snapshot.is_paused, snapshot.events, snapshot.due, snapshot.added_ms or 0,
+        queue=snapshot.queue, is_paused=snapshot.is_paused, events=snapshot.events, due=snapshot.due, added_ms=snapshot.added_ms or 0,
         failed=0, completed=0, counter=snapshot.counter, counts=dict(snapshot.counts),
     )  # fmt: skip
 

@@ -47,7 +47,7 @@ def restore(
     options = Options(again, release, new_ids, source_db)
     with Masters(link) as masters:
         by_queue = targets(masters, saved, options)
-        result = run.restore(path, saved, by_queue, options, done, batch=batch)
+        result = run.restore(path, saved, targets=by_queue, options=options, done=done, batch=batch)
         if saved.fixes:
             fixes = (fix for fix in _fixes(path, saved) if queue_of(fix) in by_queue)
             result.undone = repair_undo.undo(fixes, by_queue, result.not_undone)

@@ -44,7 +44,14 @@ def test_rejected_password_is_explained_by_the_pods_configuration(
     spec, started_by, given, what, do
 ):
     deployment = objects.place(spec)
-    error = denied(deployment, pod(started_by), spec, "WRONGPASS", COMMANDS, given=given)
+    error = denied(
+        place=deployment,
+        pod=pod(started_by),
+        spec=spec,
+        why="WRONGPASS",
+        commands=COMMANDS,
+        given=given,
+    )
     assert what in error.what
     assert do in error.do
     assert error.why.startswith("WRONGPASS")

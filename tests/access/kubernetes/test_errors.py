@@ -13,6 +13,12 @@ pytestmark = pytest.mark.pure
 def test_a_service_that_was_moved_is_not_taken_over(manager, option):
     cause = {"field": ".spec.selector", "message": f'conflict with "{manager}" using v1'}
     response = {"details": {"causes": [cause]}}
-    error = errors.refused(errors.CONFLICT, response, "patch", Ref(SERVICE, "redis"), PLAIN)
+    error = errors.refused(
+        status=errors.CONFLICT,
+        answer=response,
+        verb="patch",
+        what=Ref(SERVICE, "redis"),
+        commands=PLAIN,
+    )
     assert option in error.do
     assert ("--adopt" in error.do) == (option == "--adopt")

@@ -192,7 +192,7 @@ PASSWORDS = st.builds("{}Zq{}Xj{}".format, SPECIAL, SPECIAL, SPECIAL)
 @given(PASSWORDS)
 def test_a_password_needs_no_escapes(password):
     address = addresses.parse(f"redis://app:{password}@h:7/2?family=0")
-    assert address == Address("h", 7, 2, "app", password)
+    assert address == Address(host="h", port=7, db=2, username="app", password=password)
 
 
 @pytest.mark.slow

@@ -19,7 +19,15 @@ pytestmark = pytest.mark.pure
 
 def up(port: int, *, ephemeral: bool = False) -> RunningUp:
     serving = UpServer(
-        "127.0.0.1", port, "http://m", "/d", ephemeral, "redis", "/r", "named", tested=True
+        host="127.0.0.1",
+        port=port,
+        metrics_url="http://m",
+        data="/d",
+        ephemeral=ephemeral,
+        server="redis",
+        server_path="/r",
+        chosen="named",
+        tested=True,
     )
     return RunningUp(serving, Spec())
 

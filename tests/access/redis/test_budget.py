@@ -128,7 +128,11 @@ def test_pages_add_up_to_the_whole_key(row, tmp_path):
             leave_free(server, free)
             with linked(server, *rules) as conn, Follower() as follower:
                 assert [*events.read(conn, QUEUE)] == all_events
-                assert [*events.read_range(conn, QUEUE, "XREVRANGE", "+", "-")] == all_events[::-1]
+                assert [
+                    *events.read_range(
+                        link=conn, queue=QUEUE, verb="XREVRANGE", first="+", last="-"
+                    )
+                ] == all_events[::-1]
                 follower.follow(QUEUE, all_events[0].id)
                 assert followed(conn, follower) == {QUEUE: all_events[1:]}
                 assert [*reader.read_keys(conn, "list", [b"1:logs"])] == [values]

@@ -196,7 +196,9 @@ def test_job_that_has_left_the_state_is_not_changed(link, task, part):
     link.call("ZADD", QUEUE.key("completed"), 20, 2)
     places = dict.fromkeys((b"1", b"2", b"3"), b"")
 
-    (step,) = changes.change(link, task, QUEUE, part, places, export=Export(None), release=6)
+    (step,) = changes.change(
+        link, action=task, queue=QUEUE, state=part, places=places, export=Export(None), release=6
+    )
 
     assert (step.changed, step.absent) == ((b"1", b"3"), (b"2",))
     assert texts(link.call("LRANGE", WAIT, 0, -1)) == ("3", "1")

@@ -96,7 +96,13 @@ def under_load(
         spec=str(redis.deployed.file),
         hooks=str(HOOKS),
     )
-    run = DrillRun(scenario, 9, scenario.rounds, folder / uuid.uuid4().hex, uuid.uuid4().hex)
+    run = DrillRun(
+        scenario=scenario,
+        seed=9,
+        rounds=scenario.rounds,
+        folder=folder / uuid.uuid4().hex,
+        name=uuid.uuid4().hex,
+    )
     with cluster_target.find(choices) as target:
         outcome, _survey = drill_run.run_on(_Acted(target, fault), run)
     return outcome

@@ -55,7 +55,9 @@ def wait_until_indexed(backup_env):
 
 def search(store, *queues):
     chains = segments.chains(store)
-    matches, _damaged = points.search(store, chains, BeforeAccident(), queues, lambda _step: None)
+    matches, _damaged = points.search(
+        store, whole=chains, wanted=BeforeAccident(), queues=queues, tell=lambda _step: None
+    )
     return [event for _chain, event in matches]
 
 
@@ -220,7 +222,16 @@ def test_merged_objects_are_merged_again_and_hold_every_segment(tmp_path):
     store, name = open_store(str(tmp_path)), "20260101T000000.000Z-aaaaaaaa"
     merging, previous = Merging(store, at_once=2, kept_seconds=0), ""
     for number in range(1, 2 * AT_ONCE + 4):
-        head = SegmentHead(number, "a" * 40, number, number + 1, 0, number, previous, 1)
+        head = SegmentHead(
+            number=number,
+            history="a" * 40,
+            start=number,
+            end=number + 1,
+            db=0,
+            time_ms=number,
+            previous=previous,
+            size=1,
+        )
         content, previous = segments.packed_segment(head, b"x")
         position = Place(number, number, number)
         store.create(f"{name}/{SegmentObject(position)}", content)
@@ -228,5 +239,7 @@ def test_merged_objects_are_merged_again_and_hold_every_segment(tmp_path):
     (chain,) = layout.chains(store.objects())
     assert [segment.count for segment in chain.segments] == [2 * AT_ONCE, 2, 1]
     assert len(store.objects()) == 3
-    stored_segments = segments.read_chained(store, chain, chain.segments, 1, ChainEnd(1, ""))
+    stored_segments = segments.read_chained(
+        store, chain, objects=chain.segments, number=1, before=ChainEnd(1, "")
+    )
     assert len([*stored_segments]) == 2 * AT_ONCE + 3

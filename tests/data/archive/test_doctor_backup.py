@@ -156,7 +156,9 @@ def test_the_note_on_backups_fits_the_tool_that_deploys(annotations, step, tmp_p
     with holding([], tmp_path) as kubeconfig:
         os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
         with connect(ClusterRequest("there", commands=commands), Spec()) as (cluster, spec):
-            (note,) = with_deployed_archive(healthy, cluster, spec, None, stateful_set).notes
+            (note,) = with_deployed_archive(
+                found=healthy, cluster=cluster, spec=spec, archiver=None, stateful_set=stateful_set
+            ).notes
     _problem, _, advice = note.partition("set archive.store in sturdis.yaml")
     assert advice.endswith(step)
 

@@ -68,7 +68,16 @@ def test_reports_missing_sequence_numbers():
 
 
 def test_segment_header_fits_the_length_limit():
-    longest = SegmentHead(10**12, "f" * 40, 2**63, 2**63, 2**31, 10**15, "f" * 64, 2**63)
+    longest = SegmentHead(
+        number=10**12,
+        history="f" * 40,
+        start=2**63,
+        end=2**63,
+        db=2**31,
+        time_ms=10**15,
+        previous="f" * 64,
+        size=2**63,
+    )
     assert len(longest.encode_line()) <= layout.LONGEST_HEAD
 
 

@@ -129,7 +129,10 @@ def test_names_the_permissions_that_a_proof_needs(server, store):
 def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
     assert Policy().interval == Policy(keep=30 * DAY_SECONDS).interval == DAY_SECONDS
     assert (Policy(keep=3600).interval, Policy(keep=3600, every=60).interval) == (3600, 60)
-    small, large = (Baseline("", 7, size, 0, None) for size in (1, REPLAY_BYTES))
+    small, large = (
+        Baseline(chain="", offset=7, size=size, maintained=0, proof=None)
+        for size in (1, REPLAY_BYTES)
+    )
     assert (small.needs_new_snapshot(REPLAY_BYTES), small.needs_new_snapshot(7 + REPLAY_BYTES)) == (
         False,
         True,

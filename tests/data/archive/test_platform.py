@@ -219,7 +219,18 @@ def test_the_compose_example_tells_each_loss_but_no_intended_drain(backup_env, k
 @pytest.mark.pure
 def test_the_table_of_costs_is_what_the_archiver_estimates():
     started = Progress(last_event="1-0")
-    queues = tuple(QueueState("bull", f"q{n}", 0, "", {}, started, started) for n in range(5))
+    queues = tuple(
+        QueueState(
+            prefix="bull",
+            queue=f"q{n}",
+            db=0,
+            master="",
+            counts={},
+            progress=started,
+            before=started,
+        )
+        for n in range(5)
+    )
 
     def estimate_exports(every, full_every, pace):
         return exports_cost.estimate(Record(

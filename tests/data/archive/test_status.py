@@ -66,7 +66,7 @@ def write(server, *args):
 def test_proof_is_overdue_after_two_intervals_despite_restarts():
     first = schedule.continued(None, 86_400, DAY_MS)
     resumed = schedule.continued(first, 86_400, 3 * DAY_MS)
-    proof = Proof(2 * DAY_MS, "", 0, 0, 0, ())
+    proof = Proof(time_ms=2 * DAY_MS, position="", keys=0, jobs=0, queues=0, differences=())
     assert (
         resumed.describe_problem(None, 3 * DAY_MS)
         == resumed.describe_problem(proof, 4 * DAY_MS)
@@ -77,7 +77,13 @@ def test_proof_is_overdue_after_two_intervals_despite_restarts():
     assert schedule.continued(resumed, None, 4 * DAY_MS) is None
     failed = resumed.with_failure("no rights", proof)
     assert "no rights" in failed.describe_problem(proof, 2 * DAY_MS)
-    assert failed.describe_problem(Proof(2 * DAY_MS + 1, "", 0, 0, 0, ()), 3 * DAY_MS) == ""
+    assert (
+        failed.describe_problem(
+            Proof(time_ms=2 * DAY_MS + 1, position="", keys=0, jobs=0, queues=0, differences=()),
+            3 * DAY_MS,
+        )
+        == ""
+    )
 
 
 @pytest.mark.slow

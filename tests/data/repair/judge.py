@@ -95,8 +95,8 @@ def judge(case: Case, source: Source, folder: Path, mend: Mend) -> Outcome:
         broken += [f"the guard of up objects: {objection}"] if objection else []
     harms = {"bare": harm(truth, bare), "fix": harm(truth, fixed), "repair": harm(truth, held)}
     outcome = Outcome(
-        case, len(truth.jobs), frozenset(kept(truth, fixed)), frozenset(kept(truth, held)),
-        following, harms, error_code,
+        case=case, acknowledged=len(truth.jobs), by_fix=frozenset(kept(truth, fixed)), by_repair=frozenset(kept(truth, held)),
+        following=following, harm=harms, refused=error_code,
     )  # fmt: skip
     rules = (*_short(outcome), *broken)
     # as after a bare start: a byte is wrong inside an id, or a SELECT among repeated units

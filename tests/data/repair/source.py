@@ -109,7 +109,16 @@ def write(server: str, shape: Shape, seed: int, folder: Path) -> Source:
     held = _held(server, data, shape.view)
     earlier_held = _held_of(server, earlier, data, shape.view) if earlier else None
     shutil.rmtree(folder)
-    return Source(shape.name, server, files, held, earlier, earlier_held, during, shape.view)
+    return Source(
+        shape=shape.name,
+        server=server,
+        files=files,
+        held=held,
+        earlier=earlier,
+        earlier_held=earlier_held,
+        during=during,
+        view=shape.view,
+    )
 
 
 RECORDED = {"bull-3": JOBS, "others": View(has_queues=False)}
@@ -136,7 +145,16 @@ def play(server: str, name: str, folder: Path) -> Source:
     files[last] = SELECT + text[middle:]
     held = _held_of(server, files, data, view)
     shutil.rmtree(folder)
-    return Source(name, server, files, held, earlier, earlier_held, during, view)
+    return Source(
+        shape=name,
+        server=server,
+        files=files,
+        held=held,
+        earlier=earlier,
+        earlier_held=earlier_held,
+        during=during,
+        view=view,
+    )
 
 
 SELECT = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n"

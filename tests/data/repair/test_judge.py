@@ -152,7 +152,10 @@ def test_detects_id_reuse(source_folders, tmp_path):
 @pytest.mark.slow
 def test_undetectable_damage_is_counted_separately(source_folders, tmp_path):
     outcomes = [
-        broken(source_folders, tmp_path, nothing, "skipped", number) for number in range(1, 60, 5)
+        broken(
+            folders=source_folders, tmp_path=tmp_path, mend=nothing, kind="skipped", number=number
+        )
+        for number in range(1, 60, 5)
     ]
     limits = [outcome for outcome in outcomes if outcome.limits]
     assert limits

@@ -59,5 +59,13 @@ def test_a_finished_job_that_would_run_again_is_named():
     contents = Readable()
     contents.read(text, [Span(0, len(text))])
     for state, expected in ((b"completed", []), (b"wait", ["bull:mails:1"])):
-        queue = QueueJobs(0, BASE, {state: (b"1",)}, frozenset((b"1",)), frozenset(), {}, 1)
+        queue = QueueJobs(
+            db=0,
+            base=BASE,
+            states={state: (b"1",)},
+            hashes=frozenset((b"1",)),
+            without_data=frozenset(),
+            by_hash={},
+            counter=1,
+        )
         assert list(contents.find_rerun_jobs(QueueSurvey((queue,), {0: 1}))) == expected

@@ -26,7 +26,15 @@ def queue(counter: int = 9, *, hashes: str = "", without: str = "", started: str
     ids = {part.replace("_", "-").encode(): _ids(letters) for part, letters in states.items()}
     known = frozenset(_ids(hashes)).union(*ids.values()) if hashes != "none" else frozenset()
     by_hash = dict.fromkeys(known, JobLastSeen(b"active" if started else b"wait"))
-    return QueueJobs(0, BASE, ids, known, frozenset(_ids(without)), by_hash, counter)
+    return QueueJobs(
+        db=0,
+        base=BASE,
+        states=ids,
+        hashes=known,
+        without_data=frozenset(_ids(without)),
+        by_hash=by_hash,
+        counter=counter,
+    )
 
 
 def _ids(letters: str) -> tuple[bytes, ...]:
@@ -66,7 +74,15 @@ def test_partial_id_does_not_raise_the_counter(lost):
 
 def test_implausible_id_is_reported_and_ignored():
     below, beyond = 10**13 - 1, 10**13
-    high = QueueJobs(0, BASE, {}, frozenset((b"%d" % beyond,)), frozenset(), {}, 5)
+    high = QueueJobs(
+        db=0,
+        base=BASE,
+        states={},
+        hashes=frozenset((b"%d" % beyond,)),
+        without_data=frozenset(),
+        by_hash={},
+        counter=5,
+    )
     for resolution in (
         resolved(queue(5), lost=b"bull:mails:%d\r\n" % beyond),
         resolved(high, before=high),
@@ -127,7 +143,15 @@ def test_removes_id_without_a_hash():
 
 
 def test_marker_is_not_a_job():
-    now = QueueJobs(0, BASE, {b"wait": (b"0:0",)}, frozenset(), frozenset(), {}, 9)
+    now = QueueJobs(
+        db=0,
+        base=BASE,
+        states={b"wait": (b"0:0",)},
+        hashes=frozenset(),
+        without_data=frozenset(),
+        by_hash={},
+        counter=9,
+    )
     assert commands(resolved(now))[:-1] == []
 
 

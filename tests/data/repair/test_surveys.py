@@ -8,7 +8,15 @@ BASE = b"bull:mails"
 
 
 def survey(*ids: bytes, counter: int = 7) -> QueueSurvey:
-    queue = QueueJobs(0, BASE, {b"wait": ids}, frozenset(ids), frozenset(), {}, counter)
+    queue = QueueJobs(
+        db=0,
+        base=BASE,
+        states={b"wait": ids},
+        hashes=frozenset(ids),
+        without_data=frozenset(),
+        by_hash={},
+        counter=counter,
+    )
     return QueueSurvey((queue,), {0: 1})
 
 

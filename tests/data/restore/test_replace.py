@@ -180,7 +180,9 @@ def test_a_key_that_scan_repeats_is_no_conflict(tmp_path):
         KeyLog() as log,
     ):
         source.call("MSET", "a", 1, "b", 2)
-        transfer = Transfer(source, target, target.address, log, None)
+        transfer = Transfer(
+            source=source, target=target, address=target.address, log=log, dialect=None
+        )
         transfer.select(0, 0)
         transfer.copy([b"a"])
         transfer.copy([b"a", b"b", b"expired"])

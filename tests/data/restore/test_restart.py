@@ -112,7 +112,7 @@ def pod_of(server, shell_name, folder):
 @contextlib.contextmanager
 def running(pod):
     with (
-        started(pod.shell, pod.folder, pod.spec, pod.environ, pod.port),
+        started(pod.shell, pod.folder, pod.spec, environ=pod.environ, port=pod.port),
         as_sturdis(pod.port) as on,
     ):
         yield on

@@ -18,7 +18,9 @@ def contents(databases, memory=1):
 
 @given(DATABASES, DATABASES)
 def test_the_commands_leave_exactly_the_restored_keys(live, restored):
-    planned = swap.plan(contents(live), contents(restored), 16, 0, "server")
+    planned = swap.plan(
+        live=contents(live), restored=contents(restored), databases=16, maxmemory=0, name="server"
+    )
     assert not set(planned.spares.values()) & (live | restored)
     model = {db: {"old"} if db in live else set() for db in range(16)}
     for db, spare in planned.spares.items():
@@ -46,7 +48,13 @@ def test_spare_mark_applies_only_to_its_database(spare, db):
     ("live", "maxmemory", "empties"), [(40, 100, False), (41, 100, True), (900, 0, False)]
 )
 def test_the_server_is_emptied_first_only_if_both_do_not_fit(live, maxmemory, empties):
-    planned = swap.plan(contents({0}, live), contents({0}, 50), 16, maxmemory, "server")
+    planned = swap.plan(
+        live=contents({0}, live),
+        restored=contents({0}, 50),
+        databases=16,
+        maxmemory=maxmemory,
+        name="server",
+    )
     assert planned.empties_first is empties
 
 
@@ -56,5 +64,7 @@ def test_the_server_is_emptied_first_only_if_both_do_not_fit(live, maxmemory, em
 )
 def test_rejects_data_that_does_not_fit(restored, databases, said):
     with pytest.raises(TargetError) as exc_info:
-        swap.plan(contents({0}), restored, databases, 100, "server")
+        swap.plan(
+            live=contents({0}), restored=restored, databases=databases, maxmemory=100, name="server"
+        )
     assert said in exc_info.value.why

@@ -36,7 +36,9 @@ NOW, DAY = 1_790_000_000, 86_400
 
 
 def problem(name: str, severity: Severity = CRITICAL, **more) -> Diagnosis:
-    return Diagnosis(name, severity, "what", "the evidence", "why", "do", **more)
+    return Diagnosis(
+        id=name, severity=severity, what="what", seen="the evidence", why="why", do="do", **more
+    )
 
 
 def paused(waited: float, *events: Event) -> Diagnoses:

@@ -178,7 +178,7 @@ def test_a_costly_command_names_its_feature_and_the_longest_queue():
 
 
 def test_slowlog_identifies_the_queue():
-    slow = [SlowCommand(1, 0.02, "lrem", "bull:mails:wait", "")]
+    slow = [SlowCommand(age=1, seconds=0.02, command="lrem", key="bull:mails:wait", host="")]
     finding = only(loaded(0.9, slow, lrem=(80, 1_600_000)))
     assert (finding.queue, "probably" in finding.seen) == ("mails", False)
 
@@ -259,8 +259,12 @@ def test_first_stall_is_a_note_with_a_fix():
 
 @pytest.mark.parametrize(("size", "is_advised"), [(2 << 20, False), (100 << 20, True)])
 def test_missing_maxmemory_advice_also_stops_growth(size, is_advised):
-    share = MemoryShare("completed jobs of bull:mails", MAILS, "completed", 20_000, size)
-    unlimited = Diagnosis("memory.maxmemory", Severity.SERIOUS, "", "", "", "set a limit")
+    share = MemoryShare(
+        what="completed jobs of bull:mails", queue=MAILS, kind="completed", count=20_000, size=size
+    )
+    unlimited = Diagnosis(
+        id="memory.maxmemory", severity=Severity.SERIOUS, what="", seen="", why="", do="set a limit"
+    )
     advice = memory.with_retention(unlimited, sight(memory=[share]).activity).do
     assert advice.startswith("set a limit")
     assert ("removeOnComplete: {count: 1000}" in advice) == is_advised

@@ -72,6 +72,8 @@ def test_failed_check_is_reported_with_advice(facts, name, severity, do):
 
 def test_values_just_within_limits_are_not_reported():
     bounds = healthy.with_queue(10_000, 10_000, events=20_000, events_bytes=10 << 20).queues
-    sample = KeySample(100, 100, 9, 64_000_000, ("cache:1",))
+    sample = KeySample(
+        looked_at=100, total=100, stray=9, stray_bytes=64_000_000, examples=("cache:1",)
+    )
     within = healthy.on_machine(disk_free=2 * 68_768)
     assert told(replace(within, queues=bounds, sample=sample)) == []

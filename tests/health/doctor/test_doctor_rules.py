@@ -34,7 +34,7 @@ def informed(**fields: str) -> object:
 
 
 def diagnosis(name: str, severity: Severity) -> Diagnosis:
-    return Diagnosis(name, severity, "what", "seen", "why", "do")
+    return Diagnosis(id=name, severity=severity, what="what", seen="seen", why="why", do="do")
 
 
 def test_healthy_deployment_has_no_findings():

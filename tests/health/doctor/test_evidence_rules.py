@@ -107,7 +107,12 @@ def test_failures_are_history_once_newer_jobs_succeed(completed, is_present):
 
 @pytest.mark.parametrize(("ages", "is_present"), [([9], True), ([300], False), ([150, 450], True)])
 def test_slow_command_is_history_unless_recent_or_recurring(ages, is_present):
-    load = Load(2, {}, {}, [SlowCommand(age, 2, "keys", "*", "host") for age in ages])
+    load = Load(
+        2,
+        {},
+        {},
+        [SlowCommand(age=age, seconds=2, command="keys", key="*", host="host") for age in ages],
+    )
     assert (
         only(sight(queues=queue(CALM), clients=[WORKER], load=load)).is_active_problem == is_present
     )
@@ -128,7 +133,17 @@ def test_command_in_a_note_keeps_its_own_line():
 
 
 def refused_login(age):
-    return [Denial("auth", "AUTH", "app", "auth", "10.0.0.7", 9, age)]
+    return [
+        Denial(
+            reason="auth",
+            name="AUTH",
+            user="app",
+            command="auth",
+            host="10.0.0.7",
+            count=9,
+            age=age,
+        )
+    ]
 
 
 @pytest.mark.parametrize(("age", "is_present"), [(5, True), (50, False)])

@@ -149,7 +149,10 @@ def test_a_batch_that_is_added_twice_gets_a_note(app, server):
     ],
 )
 def test_timers_and_uniform_batches_are_not_duplicates(times, has_data, sets):
-    adds = [Add(seconds, str(index), "send", b"", has_data) for index, seconds in enumerate(times)]
+    adds = [
+        Add(seconds=seconds, job=str(index), name="send", content=b"", has_data=has_data)
+        for index, seconds in enumerate(times)
+    ]
     assert len(twins.among(adds).sets) == sets
 
 

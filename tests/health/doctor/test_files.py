@@ -137,7 +137,7 @@ READ = DataFiles("/d", is_live=True)
 
 def cut(info: dict[str, str], files: DataFiles | NotVisible, log: str) -> list[Diagnosis]:
     facts = replace(FACTS, info=healthy.INFO | info)
-    seen = RunningServer("x", facts, NOT_SAMPLED, files, log)
+    seen = RunningServer(target="x", server=facts, activity=NOT_SAMPLED, files=files, log=log)
     findings = run.judge_server(Spec(), seen).found
     return [finding for finding in findings if finding.id == "aof.cut_short"]
 

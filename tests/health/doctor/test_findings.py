@@ -47,7 +47,12 @@ def test_the_released_report_function_ends_with_its_worst_problem_in_80_columns(
     long = "Without it a crash loses every job since the last snapshot, or all of them. " * 2
     passed = Entry("pass", "ping", "PING is answered with PONG", "PONG after 1.0ms")
     worst = Entry(
-        "fail", "persistence.appendonly", "it is off", "appendonly no", long, "turn it on"
+        label="fail",
+        id="persistence.appendonly",
+        text="it is off",
+        seen="appendonly no",
+        why=long,
+        do="turn it on",
     )
     text = findings.report(
         "redis://h:1", "1 check passed, 1 failed", [passed, "note: " + long], [worst]

@@ -340,8 +340,11 @@ def test_no_advice_to_start_workers_while_memory_is_full(workers):
 
 def test_advice_never_deletes_unfinished_jobs():
     kinds = ("waiting", "delayed", "active", "prioritized", "failed", "completed", "events")
-    shares = [MemoryShare(f"{kind} of x", MAILS, kind, 9, 9 << 20) for kind in kinds]
-    shares.append(MemoryShare("keys", None, "keys", 9, 9 << 20))
+    shares = [
+        MemoryShare(what=f"{kind} of x", queue=MAILS, kind=kind, count=9, size=9 << 20)
+        for kind in kinds
+    ]
+    shares.append(MemoryShare(what="keys", queue=None, kind="keys", count=9, size=9 << 20))
     assert {share.kind for _queue, share in memory.deletable(shares)} == {"completed", "events"}
 
 

@@ -44,7 +44,7 @@ def backlog(arrivals, fetches, waiting=600, **live):
 
 
 def test_growing_backlog_estimates_time_until_memory_is_full():
-    shares = [MemoryShare("waiting", MAILS, "waiting", 600, 600_000)]
+    shares = [MemoryShare(what="waiting", queue=MAILS, kind="waiting", count=600, size=600_000)]
     info = healthy.INFO | {"used_memory": "1000000", "maxmemory": "4600000"}
     facts = backlog([n / 2 for n in range(201)], range(1, 101), memory=shares, after=info)
     finding = only(facts)

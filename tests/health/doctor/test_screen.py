@@ -50,7 +50,7 @@ def generated(seed):
     for number, name in enumerate(rng.sample(sorted(CATALOG), rng.choice([0, 1, 4, 15]))):
         why = rng.choice([possible(["first", "second"]), likely("first", ["hidden cause"])])
         base = Diagnosis(
-            name, rng.choice([*Severity]), f"headline {number}", "", why, "",
+            id=name, severity=rng.choice([*Severity]), what=f"headline {number}", seen="", why=why, do="",
             is_over=rng.random() < 0.15, caused_by=rng.choice(["", *CATALOG]),
         )  # fmt: skip
         places = rng.sample(queues, rng.randint(1, len(queues))) if number % 3 else [None]
@@ -103,7 +103,14 @@ def test_lost_jobs_and_their_restore_come_first(seed):
     result = replace(
         result, found=[finding for finding in result.found if finding.id != "keys.evicted"]
     )
-    flushed = Diagnosis("keys.flushed", Severity.SERIOUS, "a flush", "seen", "why", "deny it")
+    flushed = Diagnosis(
+        id="keys.flushed",
+        severity=Severity.SERIOUS,
+        what="a flush",
+        seen="seen",
+        why="why",
+        do="deny it",
+    )
     result = with_flush_in_backup(result.with_findings(flushed))
     screen = screen_of(result)
     assert screen.startswith("18 jobs were lost in a flush at 14:13:06 UTC, 14s ago")
@@ -166,7 +173,14 @@ def test_healthy_queue_gets_plain_good_news():
 
 
 def test_first_line_says_that_jobs_run_and_settings_are_unsafe():
-    unsafe = Diagnosis("persistence.appendonly", Severity.SERIOUS, "it is off", "no", "why", "do")
+    unsafe = Diagnosis(
+        id="persistence.appendonly",
+        severity=Severity.SERIOUS,
+        what="it is off",
+        seen="no",
+        why="why",
+        do="do",
+    )
     first, *_others, last = screen_of(judged(moving()).with_findings(unsafe)).split("\n")
     assert first == "Jobs are being processed, but the server's settings are unsafe"
     assert last.endswith("no current problems found, 1 warning.")

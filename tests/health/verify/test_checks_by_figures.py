@@ -102,7 +102,10 @@ def test_clients_are_judged_by_usage_and_rejections(connected, most, rejected):
 @pytest.mark.slow
 @given(stray=SIZES, limit=SIZES)
 def test_warns_when_keys_without_ttl_exceed_a_tenth_of_memory(stray, limit):
-    facts = replace(with_limit(limit), sample=KeySample(10, 10, 10, stray, ("k",)))
+    facts = replace(
+        with_limit(limit),
+        sample=KeySample(looked_at=10, total=10, stray=10, stray_bytes=stray, examples=("k",)),
+    )
     assert (finding(facts, "keys.expiry").verdict is Verdict.WARN) == (10 * stray > limit)
 
 

@@ -154,7 +154,7 @@ def test_only_a_complete_search_shows_that_a_server_is_a_cache(change):
     cache = replace(
         informed(maxmemory_policy="allkeys-lru"),
         config=CONFIG | {"maxmemory-policy": "allkeys-lru"},
-        sample=KeySample(500, 200_000, 0, 0, ()),
+        sample=KeySample(looked_at=500, total=200_000, stray=0, stray_bytes=0, examples=()),
         has_spec=False,
     )
     assert finding(cache, "memory.policy").do == LEAVE_CACHE
@@ -167,7 +167,9 @@ def test_only_a_complete_search_shows_that_a_server_is_a_cache(change):
     ("explained", "verdict"), [(290 << 20, Verdict.PASS), (1 << 20, Verdict.UNKNOWN)]
 )
 def test_a_sample_of_keys_passes_only_if_it_accounts_for_the_data(explained, verdict):
-    sample = KeySample(500, 200_000, 0, 0, (), other_bytes=explained)
+    sample = KeySample(
+        looked_at=500, total=200_000, stray=0, stray_bytes=0, examples=(), other_bytes=explained
+    )
     facts = replace(informed(used_memory_dataset=300 << 20), sample=sample)
     assert finding(facts, "keys.expiry").verdict is verdict
 

@@ -36,4 +36,13 @@ def rendered(view: View, history: History | None = None) -> ET.Element:
 
 def problem(queue: str = "") -> Diagnosis:
     where = {"queue": queue, "prefix": "bull" if queue else None}
-    return Diagnosis("a.b", Severity.CRITICAL, "it is stuck", "", "", "", since=NOW - HOUR, **where)
+    return Diagnosis(
+        id="a.b",
+        severity=Severity.CRITICAL,
+        what="it is stuck",
+        seen="",
+        why="",
+        do="",
+        since=NOW - HOUR,
+        **where,
+    )

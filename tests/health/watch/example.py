@@ -35,7 +35,14 @@ def fill(watcher: Watcher, address: str) -> None:
         queues = {name: _figures(*usual, load, rng) for name, usual in QUEUES.items()}
         stopped = max(0, STOPPED - ago)
         if stopped:
-            queues["bull:invoices"] = Figures(WAITING * stopped // STOPPED, stopped, 0, 0, step, 0)
+            queues["bull:invoices"] = Figures(
+                waiting=WAITING * stopped // STOPPED,
+                oldest=stopped,
+                completed=0,
+                failed=0,
+                seconds=step,
+                workers=0,
+            )
         memory = Memory(int((70 + 50 * load + 45 * stopped / STOPPED) * 2**20), 256 * 2**20)
         watcher.history.record(now - ago, queues, memory)
     away = Diagnosis("server.unreachable", Severity.CRITICAL, "Redis is unreachable", *"---")
@@ -91,4 +98,11 @@ def _figures(rate: int, workers: int, load: float, rng: random.Random) -> Figure
     completed = int(5 * rate * load * rng.uniform(0.92, 1.08))
     waiting = int(rate * load**2 * rng.uniform(0.1, 0.2))
     failed = rng.randint(1, 6) if rng.random() < 0.05 else 0
-    return Figures(waiting, 60 * waiting // rate, completed, failed, STEPS[DAY], workers)
+    return Figures(
+        waiting=waiting,
+        oldest=60 * waiting // rate,
+        completed=completed,
+        failed=failed,
+        seconds=STEPS[DAY],
+        workers=workers,
+    )

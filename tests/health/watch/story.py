@@ -117,7 +117,14 @@ class Story:
             next_jobs=(*self.waiting[:1],),
         )
         worker = Client(
-            "h:1", MAILS.worker_names[0], 0, "bzpopmin", "b", "", 0, age=self.worker_age
+            address="h:1",
+            name=MAILS.worker_names[0],
+            idle=0,
+            command="bzpopmin",
+            flags="b",
+            library="",
+            pending=0,
+            age=self.worker_age,
         )
         clients = [] if "workers.none" in of_doctor else [worker]
         standstill = Standstill(limited=self.limited_seconds or None)
@@ -140,7 +147,13 @@ class Story:
         )
         notified = [entry.finding for entry in self.tracked.values() if entry.notified_urgency]
         tallies = {str(MAILS): (self.tally, self.now)}
-        seen = rules.judge_round(seen, tallies, notified, self.expected, PLAIN)
+        seen = rules.judge_round(
+            round_=seen,
+            tallies=tallies,
+            notified=notified,
+            expectations=self.expected,
+            commands=PLAIN,
+        )
         self.tracked, notices = tracking.advance(self.tracked, seen, seen.diagnoses.found, 1e9)
         self.activity = seen.activity[str(MAILS)]
         self.told += notices

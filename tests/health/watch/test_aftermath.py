@@ -23,7 +23,9 @@ FOUND = {"is_found": True}
 
 def ends(name, *rounds):
     """Return the ends of a finding by the number of their round; see `observed` for a round."""
-    finding = Diagnosis(name, Severity.SERIOUS, "trouble", "", "", "").with_queue(MAILS)
+    finding = Diagnosis(
+        id=name, severity=Severity.SERIOUS, what="trouble", seen="", why="", do=""
+    ).with_queue(MAILS)
     tracked, resolutions = {}, {}
     for number, facts in enumerate(rounds, 1):
         seen = observed(60.0 * number, finding, **facts)
@@ -40,7 +42,12 @@ def observed(at, finding, *, is_found=False, kept=0, waiting=0, stalled=0, **rec
     activity = QueueActivity(recent=JobFigures(**recent))
     diagnoses = Diagnoses("", [finding] * is_found, [], coverage=Coverage())
     return Round(
-        at, at, diagnoses, [master], {str(MAILS): activity}, affected={str(MAILS): affected}
+        began=at,
+        at=at,
+        diagnoses=diagnoses,
+        masters=[master],
+        activity={str(MAILS): activity},
+        affected={str(MAILS): affected},
     )
 
 

@@ -79,7 +79,7 @@ def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
     run_jobs(link, "mails", 5)
     with watching(link, tmp_path) as watcher:
         watcher.run_check()
-    run_jobs(link, "mails", 2, "reset", "failed")
+    run_jobs(conn=link, queue="mails", jobs=2, name="reset", end="failed")
     with watching(link, tmp_path) as watcher:
         activity = watcher.run_check().activity["bull:mails"]
         assert (activity.names["mail"].completed, activity.names["reset"].failed) == (5, 2)
@@ -166,7 +166,7 @@ def test_a_digest_is_sent_once_a_day_unless_it_is_empty_or_off(
     link, tmp_path, failed, ignore, entries
 ):
     idle(link, "mails", 1)
-    run_jobs(link, "mails", failed, "reset", "failed")
+    run_jobs(conn=link, queue="mails", jobs=failed, name="reset", end="failed")
     run_jobs(link, "mails", 8)
     with watching(link, tmp_path, *ignore) as watcher:
         assert "digest" not in [notice.kind for notice in watcher.run_check().told]

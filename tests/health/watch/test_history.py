@@ -11,11 +11,23 @@ pytestmark = pytest.mark.pure
 
 def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
     history = History(tmp_path / "history.db", 60)
-    history.record(WEEK, {"a": Figures(5, 9, 60, 0, 60, 2)}, Memory(1, 9))
-    history.record(WEEK + 60, {"a": Figures(3, 20, 0, 6, 60, None)}, Memory(4, 9))
-    history.record(WEEK + 900, {"a": Figures(0, 0, 0, 0, 0, 1)}, Memory(2, 9))
+    history.record(
+        WEEK,
+        {"a": Figures(waiting=5, oldest=9, completed=60, failed=0, seconds=60, workers=2)},
+        Memory(1, 9),
+    )
+    history.record(
+        WEEK + 60,
+        {"a": Figures(waiting=3, oldest=20, completed=0, failed=6, seconds=60, workers=None)},
+        Memory(4, 9),
+    )
+    history.record(
+        WEEK + 900,
+        {"a": Figures(waiting=0, oldest=0, completed=0, failed=0, seconds=0, workers=1)},
+        Memory(2, 9),
+    )
     (_, first), gap, (_, last) = history.queue("a", DAY, WEEK + 900)
-    assert first == Figures(5, 20, 60, 6, 120, 2)
+    assert first == Figures(waiting=5, oldest=20, completed=60, failed=6, seconds=120, workers=2)
     assert (first.throughput, first.failures_per_minute, last.throughput) == (30, 3, None)
     assert gap == (WEEK + 300, None)
     assert [point for _at, point in history.get_memory_series(DAY, WEEK + 900)] == [
@@ -29,7 +41,12 @@ def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
 def test_the_file_stops_growing(tmp_path):
     path, sizes = tmp_path / "history.db", []
     history = History(path, 6 * HOUR)
-    queues = {f"queue-{number}": Figures(1, 1, 1, 1, 60, 1) for number in range(50)}
+    queues = {
+        f"queue-{number}": Figures(
+            waiting=1, oldest=1, completed=1, failed=1, seconds=60, workers=1
+        )
+        for number in range(50)
+    }
     for timestamp in range(WEEK, 4 * WEEK, 6 * HOUR):
         history.record(timestamp, queues, None)
         sizes.append(path.stat().st_size)

@@ -442,10 +442,25 @@ def test_unreadable_history_still_shows_findings(tmp_path):
 def test_the_archive_shows_ranges_gaps_and_the_proof():
     ms = int(1000 * NOW)
     chains = [
-        ArchivedChain("c", ms - begin * 60_000, ms - end * 60_000, ("", ""), "", "", 0, 1, 1)
+        ArchivedChain(
+            name="c",
+            begin_ms=ms - begin * 60_000,
+            end_ms=ms - end * 60_000,
+            positions=("", ""),
+            history="",
+            server="",
+            keys=0,
+            segments=1,
+            size=1,
+        )
         for begin, end in ((50, 40), (30, 0))
     ]
-    archive = ArchiveView("/store", NOW, chains, proof=Proof(ms, "c:1", 7, 5, 1, ()))
+    archive = ArchiveView(
+        "/store",
+        NOW,
+        chains,
+        proof=Proof(time_ms=ms, position="c:1", keys=7, jobs=5, queues=1, differences=()),
+    )
     view = View("redis://h:1", 60, NOW, archive=archive)
     root = parsed(content.page(view, None, NOW, Choice()))
     assert texts(root, ".//tr")[1:5] == [

@@ -25,12 +25,12 @@ SERVER_PROBLEM = Diagnosis("clients", Severity.SERIOUS, "Redis is out of connect
 
 def problem(number: int) -> Diagnosis:
     return Diagnosis(
-        IDS[number % len(IDS)],
-        Severity.CRITICAL,
-        f"jobs have been waiting for much longer than usual, and {number} of them have failed",
-        "9 jobs are waiting",
-        "Likely cause: the worker stopped.",
-        f"Start the worker, then retry the jobs:\n  {COMMAND}",
+        id=IDS[number % len(IDS)],
+        severity=Severity.CRITICAL,
+        what=f"jobs have been waiting for much longer than usual, and {number} of them have failed",
+        seen="9 jobs are waiting",
+        why="Likely cause: the worker stopped.",
+        do=f"Start the worker, then retry the jobs:\n  {COMMAND}",
         queue=f"orders-{number}",
         prefix="bull",
         since=time.time() - HOUR,
@@ -45,7 +45,10 @@ def view_with(*findings: Diagnosis) -> View:
         60,
         time.time(),
         findings,
-        queues=dict.fromkeys(names, Figures(12_345, 300, 500, 3, 60, 2)),
+        queues=dict.fromkeys(
+            names,
+            Figures(waiting=12_345, oldest=300, completed=500, failed=3, seconds=60, workers=2),
+        ),
         counts=dict.fromkeys(names, counts),
         memory=Memory(151_500_000, 2**28),
     )

@@ -159,8 +159,18 @@ def test_stopped_schedulers_are_subjects_if_all_are_named(kind, count, subjects)
 
 def ends(name, rounds):
     """Return the first words of the ends of a finding, after two rounds with it."""
-    finding = Diagnosis(name, Severity.CRITICAL, "stuck", "", "", "", since=30).with_queue(MAILS)
-    worker = Client("127.0.0.1:1", MAILS.worker_names[0], 0, "bzpopmin", "b", "", 0)
+    finding = Diagnosis(
+        id=name, severity=Severity.CRITICAL, what="stuck", seen="", why="", do="", since=30
+    ).with_queue(MAILS)
+    worker = Client(
+        address="127.0.0.1:1",
+        name=MAILS.worker_names[0],
+        idle=0,
+        command="bzpopmin",
+        flags="b",
+        library="",
+        pending=0,
+    )
     tracked, endings = {}, []
     for number, flags in enumerate(map(str.split, ("found", "found", *rounds)), 1):
         counts = {"waiting": 5 * ("waiting" in flags)}
@@ -201,8 +211,23 @@ def test_resolution_requires_a_working_queue(name, rounds, told):
 
 
 def test_resolution_mentions_open_problem_with_the_same_id():
-    behind = Diagnosis("archive", Severity.SERIOUS, "the backup is not current", "", "", "")
-    lost = Diagnosis("archive", Severity.SERIOUS, "the server has lost data", "", "", "", now=True)
+    behind = Diagnosis(
+        id="archive",
+        severity=Severity.SERIOUS,
+        what="the backup is not current",
+        seen="",
+        why="",
+        do="",
+    )
+    lost = Diagnosis(
+        id="archive",
+        severity=Severity.SERIOUS,
+        what="the server has lost data",
+        seen="",
+        why="",
+        do="",
+        now=True,
+    )
     tracked, ends = {}, []
     for timestamp, findings in enumerate([[behind, lost]] * 2 + [[lost]] * 2 + [[]] * 2):
         diagnoses = Diagnoses("server", findings, [], coverage=Coverage())
@@ -220,5 +245,7 @@ def test_resolution_mentions_open_problem_with_the_same_id():
     [("XXxxXXxxXX", [2]), ("XXxxxxxXX", [2, 9]), ("XXxxxxx" * 4 + "xxxxxXX", [2, 9, 35])],
 )
 def test_a_server_problem_that_eases_and_relapses_is_sent_again_ever_more_rarely(pattern, alerts):
-    crowded = Diagnosis("clients", Severity.SERIOUS, "few connections left", "", "", "")
+    crowded = Diagnosis(
+        id="clients", severity=Severity.SERIOUS, what="few connections left", seen="", why="", do=""
+    )
     assert told(pattern, crowded) == dict.fromkeys(alerts, "problem")

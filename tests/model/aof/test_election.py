@@ -35,7 +35,9 @@ def test_new_master_increases_the_term_despite_a_slow_clock():
     second = stamps.advance(first, "a" * 40, now=2000)
     third = stamps.advance(second, "b" * 40, now=5)
     assert (second.term, second.sequence) == (1000, 2)
-    assert third == Stamp(1001, 3, f"{first.lineage}.{'b' * 12}", first.history, 2)
+    assert third == Stamp(
+        term=1001, sequence=3, history=f"{first.lineage}.{'b' * 12}", parent=first.history, branch=2
+    )
     assert third.lineage == "a" * 12
     assert stamps.parse(third.code.encode()) == third
 
@@ -63,7 +65,12 @@ class Server:
         after = len(self.log) - max(marks[-1] + 1, self.base)
         state = "whole" if self.hole is None else "damaged"
         return Holding(
-            state, self.log[marks[-1]], after, marks[-1] >= self.base, 0, self.was_master
+            state=state,
+            stamp=self.log[marks[-1]],
+            after=after,
+            is_exact=marks[-1] >= self.base,
+            written=0,
+            was_master=self.was_master,
         )
 
 
@@ -187,7 +194,16 @@ def test_a_new_sentinel_conf_names_the_master(name, port):
     me, peer = Peer(1, "a" * 40), Peer(2, "b" * 40)
     host = "127.0.0.1"
     others = ((host, 3), (host, 4))
-    setup = SentinelSetup("/data", host, me, ((host, peer),), name, (host, port), others, "secret")
+    setup = SentinelSetup(
+        folder="/data",
+        bind=host,
+        me=me,
+        peers=((host, peer),),
+        master_name=name,
+        master=(host, port),
+        replicas=others,
+        password="secret",
+    )
     text = sentinel_conf.sentinel_conf(setup)
     assert known_master(text, name) == KnownMaster(0, port)
     assert known_master(text, f"{name}x") is None

@@ -78,7 +78,12 @@ def write(server: str) -> Base:
         instance.link.config_set("maxmemory-policy", "allkeys-lru")
         with_idle_times = _rewrite(instance, folder)
         return Base(
-            jobs, data, _elements(instance), _digests(instance), with_frequencies, with_idle_times
+            jobs=jobs,
+            data=data,
+            elements=_elements(instance),
+            digests=_digests(instance),
+            with_frequencies=with_frequencies,
+            with_idle_times=with_idle_times,
         )
 
 

@@ -113,7 +113,16 @@ def test_the_script_accepts_the_same_proofs(sh):
 
 @pytest.mark.slow
 def test_script_and_python_read_the_same_position(sh, tmp_path):
-    data, stamp = tmp_path / "data", Stamp(1798270295, 41, "aa.0123456789ab", "aa.ba9876543210", 7)
+    data, stamp = (
+        tmp_path / "data",
+        Stamp(
+            term=1798270295,
+            sequence=41,
+            history="aa.0123456789ab",
+            parent="aa.ba9876543210",
+            branch=7,
+        ),
+    )
     write = len("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\na\0b\r\n")
 
     def position():

@@ -81,7 +81,14 @@ async def _run(address: Address, prefix: str, seconds: float) -> JobRun:
         result = await _process(address, prefix, seconds)
         elapsed_ms = (time.perf_counter() - started_at) * 1000
         state = await asyncio.wait_for(queue.getJobState(JOB_ID), seconds)
-        return JobRun(f"{prefix}:{QUEUE}", JOB_ID, state, payload, result, elapsed_ms)
+        return JobRun(
+            queue=f"{prefix}:{QUEUE}",
+            job_id=JOB_ID,
+            state=state,
+            sent=payload,
+            returned=result,
+            milliseconds=elapsed_ms,
+        )
     finally:
         async with asyncio.timeout(REPLY_SECONDS):
             try:

@@ -122,7 +122,7 @@ def holds(link: Connection, queue: Queue, *event_ids: str) -> bool:
 def read(link: Connection, queue: Queue, after: str = "", last: str = "+") -> Iterator[Event]:
     """Yield the events following `after` (by default all), up to and including `last`."""
     if last == "+" or order(after) < order(last):
-        yield from read_range(link, queue, "XRANGE", just_after(after), last)
+        yield from read_range(link, queue, verb="XRANGE", first=just_after(after), last=last)
 
 
 def read_range(

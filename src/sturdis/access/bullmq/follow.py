@@ -207,7 +207,9 @@ class Follower(AbstractContextManager["Follower"]):
         return entries | self._xread(link, one_by_one, cursors, limit) if one_by_one else entries
 
     def _read_in_pages(self, link: Link, queue: Queue, limit: int) -> Batch:
-        remaining = events.read_range(link, queue, "XRANGE", self.cursors[queue] or "-", "+")
+        remaining = events.read_range(
+            link, queue, verb="XRANGE", first=self.cursors[queue] or "-", last="+"
+        )
         entries = events.take(remaining, limit)
         has_more = next(remaining, None) is not None
         batch = replace(self._build_batch(link, queue, entries), has_more=has_more)

@@ -84,9 +84,9 @@ class KnownOnNode:
                 bullmq.of_connection(worker.name, db) for worker in workers if worker.db == number
             )
             with selected(link, db):
-                candidates = _next_slice(link, db, cache, GLANCE_STEP, 2 * SLICE).union(
-                    *worker_queues
-                )
+                candidates = _next_slice(
+                    link, db, cache, step=GLANCE_STEP, keys_walked=2 * SLICE
+                ).union(*worker_queues)
                 new = candidates - cache.queues - cache.rejected
                 snapshots = self._snapshot_reader.read_snapshots(link, [*cache.queues], late_ms)
                 snapshots += queues.look(link, [*new], late_ms=late_ms)
@@ -94,7 +94,11 @@ class KnownOnNode:
             cache.rejected |= new - cache.queues
             snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
             searched = size if cache.is_searched else min(size, 2 * SLICE)
-            databases.append(FoundQueues(db, tuple(snapshots), (), size, searched))
+            databases.append(
+                FoundQueues(
+                    db=db, queues=tuple(snapshots), sample=(), total=size, searched=searched
+                )
+            )
         self._snapshot_reader.keep_only(
             set().union(*(database.queues for database in self._databases.values()))
         )

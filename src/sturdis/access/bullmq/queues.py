@@ -197,7 +197,8 @@ def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
     if pause is None or not (start := pause.first_event):
         return False
     later_events = islice(
-        events.read_range(link, queue, "XRANGE", start, "+"), EVENTS_A_STEP * EVENT_STEPS
+        events.read_range(link, queue, verb="XRANGE", first=start, last="+"),
+        EVENTS_A_STEP * EVENT_STEPS,
     )
     try:
         return any(event.kind == "resumed" for event in later_events)

@@ -37,7 +37,7 @@ class Runs:
         """Whether each job in the events was fetched, and the oldest event's time in ms."""
         fetched: dict[bytes, bool] = {}
         since_ms = math.inf
-        latest = events.read_range(self._link, self._queue, "XREVRANGE", "+", "-")
+        latest = events.read_range(self._link, self._queue, verb="XREVRANGE", first="+", last="-")
         with suppress(RefusedError):  # `has_run` is then unknown
             for event in islice(latest, self._depth):
                 since_ms = event.time_ms
@@ -109,7 +109,14 @@ def to_job(job: bytes, reply: Reply) -> ScheduledJob | None:
         return None
     added, delay, started, finished, options, data = reply
     runs_at = count(added) + count(delay)
-    return ScheduledJob(job, bool(finished), bool(started), runs_at, options or b"", data or b"")
+    return ScheduledJob(
+        id=job,
+        is_finished=bool(finished),
+        has_started=bool(started),
+        runs_at_ms=runs_at,
+        options=options or b"",
+        data=data or b"",
+    )
 
 
 def due_times(link: Connection, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:

@@ -126,7 +126,7 @@ def _read_databases(
     """Read the queues that a search has found, for about `seconds` at most."""
     deadline = time.monotonic() + seconds
     databases = tuple(
-        _read(masters, db, found_names, deadline, late_ms)
+        _read(masters, db, found_names, deadline=deadline, late_ms=late_ms)
         for db, found_names in name_search.databases.items()
     )
     unread = sum(len(database.left_out) for database in databases)
@@ -223,12 +223,12 @@ def _read(
                 unread.difference_update(batch)
     snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
     return FoundQueues(
-        db,
-        tuple(snapshots),
-        found_names.sample,
-        found_names.total,
-        found_names.searched,
-        frozenset(unread),
+        db=db,
+        queues=tuple(snapshots),
+        sample=found_names.sample,
+        total=found_names.total,
+        searched=found_names.searched,
+        left_out=frozenset(unread),
     )
 
 

@@ -226,7 +226,13 @@ class Cluster(AbstractContextManager["Cluster"]):
             if event["type"] == "ERROR":
                 if manifest.get("code") == GONE:
                     return
-                raise errors.refused(manifest.get("code", 0), manifest, "watch", ref, self.commands)
+                raise errors.refused(
+                    status=manifest.get("code", 0),
+                    answer=manifest,
+                    verb="watch",
+                    what=ref,
+                    commands=self.commands,
+                )
             yield _marked_deleted(manifest) if event["type"] == "DELETED" else manifest
 
     def read_log(self, pod: Ref, container: str, *, lines: int, previous: bool = False) -> str:

@@ -258,7 +258,9 @@ class Session:
         except ValueError:
             payload = {}
         status = payload if isinstance(payload, dict) else {}
-        return errors.refused(response.status_code, status, verb, what, self.commands)
+        return errors.refused(
+            status=response.status_code, answer=status, verb=verb, what=what, commands=self.commands
+        )
 
 
 def root(kind: Kind) -> str:

@@ -96,7 +96,13 @@ def open_stream(
         ) as response:
             if response.status_code != HTTPStatus.SWITCHING_PROTOCOLS:
                 reply = _parsed(response.read())
-                raise errors.refused(response.status_code, reply, "get", where, cluster.commands)
+                raise errors.refused(
+                    status=response.status_code,
+                    answer=reply,
+                    verb="get",
+                    what=where,
+                    commands=cluster.commands,
+                )
             yield Stream(response.extensions["network_stream"], Connection(ConnectionType.CLIENT))
     except httpx2.TransportError as error:
         raise errors.unreachable(cluster.server, error, cluster.commands) from error

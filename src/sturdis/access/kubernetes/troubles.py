@@ -494,7 +494,7 @@ def _container_troubles(
             _container_advice(message, commands),
         )
     elif termination := _last_termination(status):
-        yield _crash(state, pod, status, termination, commands)
+        yield _crash(state, pod, status, termination=termination, commands=commands)
     elif status.get("started") and not status.get("ready"):
         yield from _unhealthy(state, pod, name, commands)
 

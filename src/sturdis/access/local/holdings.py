@@ -139,7 +139,13 @@ def _position(parts: Path, cut: int | None) -> Holding:
             head = base.read(stamps.LIBRARY_BYTES)
         stamp, is_exact = _stamp_in_base(head), not head or servers.is_empty(head)
     is_empty = stamp is None and is_exact and not trailing_bytes
-    return Holding("empty" if is_empty else "whole", stamp, trailing_bytes, is_exact, modified_at)
+    return Holding(
+        state="empty" if is_empty else "whole",
+        stamp=stamp,
+        after=trailing_bytes,
+        is_exact=is_exact,
+        written=modified_at,
+    )
 
 
 def _last_stamp(increments: Sequence[Path], cut: int | None) -> tuple[Stamp | None, int]:

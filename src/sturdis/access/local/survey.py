@@ -39,7 +39,14 @@ def survey(folder: Path) -> FolderSurvey:
     names = frozenset(path.name for path in folder.iterdir())
     server, hidden = find_server(folder)
     copy = free_copy(str(folder.absolute()))
-    return FolderSurvey(str(folder), names, stored(folder), server, hidden, copy)
+    return FolderSurvey(
+        folder=str(folder),
+        names=names,
+        data=stored(folder),
+        server=server,
+        hidden=hidden,
+        copy=copy,
+    )
 
 
 def free_copy(path: str) -> str:
@@ -226,11 +233,11 @@ def describe(pid: int) -> FolderServer:
     port = min(_ports(pid, open_files, "tcp"), default=None)
     in_container = _network(pid) != _network(os.getpid())
     return FolderServer(
-        pid,
-        f"redis://{ports.LOOPBACK}:{port}" if port else "",
-        in_container,
-        any(name.endswith(".aof") for name in open_files),
-        ports.count_keys(port) if port and not in_container else None,
+        pid=pid,
+        address=f"redis://{ports.LOOPBACK}:{port}" if port else "",
+        is_contained=in_container,
+        has_file=any(name.endswith(".aof") for name in open_files),
+        keys=ports.count_keys(port) if port and not in_container else None,
     )
 
 

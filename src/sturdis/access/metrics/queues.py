@@ -114,5 +114,14 @@ def _figures(queue: Queue, fields: Sequence[str]) -> QueueFigures:
     pairs = zip(STATES, fields[-len(STATES) :], strict=True)
     counts = {state: int(count) for state, count in pairs if count != "-"}
     return QueueFigures(
-        queue, paused == "1", events, due, added, failed, completed, counter, counts, late
+        queue=queue,
+        is_paused=paused == "1",
+        events=events,
+        due=due,
+        added_ms=added,
+        failed=failed,
+        completed=completed,
+        counter=counter,
+        counts=counts,
+        late_schedulers=late,
     )

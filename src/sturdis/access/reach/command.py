@@ -39,7 +39,12 @@ def receiver(
     if identity.mode == "sentinel" and name.lower() in OF_A_SENTINEL:
         address = identity.address
         yield Reached(
-            address, str(address), resolved.commands, "sentinel itself", resolved.origin, ()
+            address=address,
+            name=str(address),
+            commands=resolved.commands,
+            kind="sentinel itself",
+            origin=resolved.origin,
+            masters=(),
         )
     else:
         yield enter(resolved, identity)

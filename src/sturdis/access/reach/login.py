@@ -88,13 +88,13 @@ def _ask(address: Address) -> Identity:
     if provider := providers.of(address, info):
         address = replace(address, provider=provider.key)
     return Identity(
-        address,
-        "cluster" if is_cluster else "standalone",
-        info.get("role") in ("slave", "replica"),
-        master,
-        info.get("run_id", ""),
-        replies.key_count(info),
-        eviction_risk,
+        address=address,
+        mode="cluster" if is_cluster else "standalone",
+        is_replica=info.get("role") in ("slave", "replica"),
+        master=master,
+        run_id=info.get("run_id", ""),
+        keys=replies.key_count(info),
+        eviction_risk=eviction_risk,
     )
 
 

@@ -83,7 +83,12 @@ class ReachedPod:
         except AccessError as error:
             commands, is_given = self._cluster.commands, self._password_is_given
             raise kubernetes_pod.denied(
-                self._deployment, self._pod, self._spec, error.why, commands, given=is_given
+                self._deployment,
+                self._pod,
+                self._spec,
+                why=error.why,
+                commands=commands,
+                given=is_given,
             ) from error
 
     def __str__(self) -> str:

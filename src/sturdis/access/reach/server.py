@@ -122,7 +122,7 @@ def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
         )
     kind: Kind = "replica" if identity.is_replica else "sentinel" if group else "single"
     server = Reached(
-        address, str(address), commands, kind, found.origin, (address,),
+        address=address, name=str(address), commands=commands, kind=kind, origin=found.origin, masters=(address,),
         replica_of=identity.master, sentinels=group, running=running,
     )  # fmt: skip
     logger.debug(
@@ -178,5 +178,11 @@ def reach(
         address = client.admitted(pod.address)
         origin = "the current context" if target.context is None else "--context"
         yield Reached(
-            address, str(pod), cluster.commands, "pod", origin, (address,), container=pod.container
+            address=address,
+            name=str(pod),
+            commands=cluster.commands,
+            kind="pod",
+            origin=origin,
+            masters=(address,),
+            container=pod.container,
         )

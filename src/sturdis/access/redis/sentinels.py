@@ -148,7 +148,14 @@ def ask(
     replicas = tuple(_replica(entry) for entry in entries if fields(entry).get("port") != "0")
     down_after = replies.number(master_fields, "down-after-milliseconds")
     epoch = replies.number(master_fields, "config-epoch")
-    return SentinelView(name, "", master, quorum_reply, down_after, epoch), replicas
+    return SentinelView(
+        address=name,
+        trouble="",
+        master=master,
+        agreement=quorum_reply,
+        down_after=down_after,
+        epoch=epoch,
+    ), replicas
 
 
 def _replica(entry: Reply) -> ReplicaView:

@@ -50,7 +50,13 @@ def running(
         )
         clock.wait_for(lambda: not _is_starting(target), START_SECONDS, every=RETRY_SECONDS)
     report = partial(_print_notice, output)
-    restorer = AutoRestorer(at_address(target), store, report, program, round(limit_ms))
+    restorer = AutoRestorer(
+        server=at_address(target),
+        address=store,
+        report=report,
+        program=program,
+        max_unobserved_ms=round(limit_ms),
+    )
     output.info("archive: jobs that are lost in a restart or failover are restored automatically")
     with restorer.running():
         yield restorer

@@ -59,7 +59,7 @@ def restore_command(loss: Loss, advice: Advice, options: Sequence[str] = ()) -> 
     return "\n".join(
         dict.fromkeys(
             lost_jobs.loss_command(
-                advice.store, part.point, part.named_queues, target_args, options
+                advice.store, part.point, only=part.named_queues, into=target_args, more=options
             )
             for part in reversed(_addressed(loss, advice))
         )

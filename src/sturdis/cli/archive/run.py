@@ -188,7 +188,7 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
 
         target = source.server(output, "run")
         restorer_context = auto_restore.running(
-            output, target, source.store, policy.server, max_unobserved
+            output, target, source.store, program=policy.server, max_unobserved=max_unobserved
         )
     with restorer_context as restorer:
         listener = restorer.on_notice if restorer else lambda _notice: None

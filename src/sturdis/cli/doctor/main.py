@@ -207,7 +207,9 @@ def _examine(
     from sturdis.health.doctor import run, selection
 
     if logs:
-        result = doctor_logs.diagnose(output, request, spec, logs, archive, ignore, expect=expect)
+        result = doctor_logs.diagnose(
+            output, request, spec, paths=logs, store=archive, ignore=ignore, expect=expect
+        )
     else:
         rules = with_spec(output, ignore, spec)
         examine = partial(

@@ -192,7 +192,15 @@ def clean(
         output.text(_plan_text(name, plan, file) + "\n", err=True)
         ask(how, "nothing was deleted")
         undo_hint = undo(commands, file)
-        _clean(output, conn, name, plan, file, undo_hint, until_free=until_free)
+        _clean(
+            output,
+            conn,
+            target=name,
+            plan=plan,
+            file=file,
+            undo_hint=undo_hint,
+            until_free=until_free,
+        )
     return changing_status(plan.coverage)
 
 
@@ -215,7 +223,7 @@ def _clean(
     log_entry: dict[str, object] = {"jobs": 0, "events": 0, "export": file and str(file.absolute())}
     total_jobs = sum(part.count for part in plan.parts if part.kind != "events")
     with (
-        logged(output, "clean", target, log_entry, undo_hint),
+        logged(output, task="clean", target=target, details=log_entry, undoing=undo_hint),
         Export(file, server=target, db=conn.db, reason="clean") as export,
         progress.task(output, _DELETING) as show,
     ):

@@ -82,7 +82,7 @@ class SearchOptions:
 
         where = condition(self.where) if self.where else None
         return Search(
-            self.states or default, where, self.reason, self.name, self.since,
+            states=self.states or default, where=where, reason=self.reason, name=self.name, since=self.since,
             data=[*map(data_filter, self.data)], contains=self.contains,
             ids=[*dict.fromkeys(map(os.fsencode, ids))], signature=self.signature,
             failed_after=self.failed_after, failed_before=self.failed_before,
@@ -192,16 +192,16 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
             if failed_after and failed_before and failed_after > failed_before:
                 raise click.UsageError("--failed-after must not be later than --failed-before.")
             what = SearchOptions(
-                state,
-                where_,
-                reason or "",
-                name or "",
-                since,
-                data,
-                contains,
-                signature or "",
-                failed_after,
-                failed_before,
+                states=state,
+                where=where_,
+                reason=reason or "",
+                name=name or "",
+                since=since,
+                data=data,
+                contains=contains,
+                signature=signature or "",
+                failed_after=failed_after,
+                failed_before=failed_before,
             )
             return command(*arguments, what=what, **options)
 
@@ -252,7 +252,7 @@ def find(
 
     search, unevaluated = what.to_search(STATES), finding.Unevaluated()
     if queue is None:
-        return _find_everywhere(output, search, limit, target, place)
+        return _find_everywhere(output, search, limit, target=target, place=place)
     with (
         place.open_connection(output, target, "queues find", queue, reads_only=True) as (
             link,
@@ -261,7 +261,13 @@ def find(
         ),
         _searching(output) as counter,
     ):
-        jobs = finding.find(link, named(queue), search, counter.update, unevaluated)
+        jobs = finding.find(
+            link,
+            queue=named(queue),
+            search=search,
+            searched=counter.update,
+            unevaluated=unevaluated,
+        )
         matches = finding.complete(link, named(queue), list(islice(jobs, limit)), unevaluated)
     if output.json:
         jobs_found = [undo_file.values(named(queue), match.state, match.job) for match in matches]
@@ -273,7 +279,16 @@ def find(
         output.print_json(values | _unevaluated_values(unevaluated))
     else:
         rows = [*map(_row, matches)]
-        output.text(_found_text(_COLUMNS, rows, limit, counter.total, queue, unevaluated))
+        output.text(
+            _found_text(
+                headers=_COLUMNS,
+                rows=rows,
+                limit=limit,
+                total=counter.total,
+                where=queue,
+                unevaluated=unevaluated,
+            )
+        )
     return UNDETERMINED if unevaluated.unread else OK
 
 
@@ -311,7 +326,12 @@ def _find_everywhere(
         rows = [(queue.short_name, *_row(match)) for queue, match in matches]
         where = names[0].short_name if len(names) == 1 else counted(len(names), "queue")
         matches_text = _found_text(
-            ("queue", *_COLUMNS), rows, limit, counter.total, where, unevaluated
+            headers=("queue", *_COLUMNS),
+            rows=rows,
+            limit=limit,
+            total=counter.total,
+            where=where,
+            unevaluated=unevaluated,
         )
         gaps_text = gap_list("Some queues may have been missed:", coverage.gaps)
         output.text(screen.sections(matches_text, gaps_text))
@@ -412,7 +432,15 @@ def retry(
     """
     search = what.to_search((), ids)
     return _change(
-        output, "retry", queue, search, target, place, how, release, resets=reset_attempts
+        output,
+        action="retry",
+        name=queue,
+        search=search,
+        target=target,
+        place=place,
+        options=how,
+        version=release,
+        resets=reset_attempts,
     )
 
 
@@ -440,7 +468,16 @@ def promote(
     Promotes all delayed jobs in the queue, unless you pass job IDs or filters. A scheduler's next
     job is skipped, and still runs at its scheduled time.
     """
-    return _change(output, "promote", queue, what.to_search((), ids), target, place, how, release)
+    return _change(
+        output,
+        action="promote",
+        name=queue,
+        search=what.to_search((), ids),
+        target=target,
+        place=place,
+        options=how,
+        version=release,
+    )
 
 
 @click.command("remove", cls=TargetCommand)
@@ -466,7 +503,15 @@ def remove(
     apply only to failed jobs, unless you pass --state or job IDs. Child jobs whose parent is
     waiting for them are skipped, and so is a scheduler's next job.
     """
-    return _change(output, "remove", queue, what.to_search((), ids), target, place, how)
+    return _change(
+        output,
+        action="remove",
+        name=queue,
+        search=what.to_search((), ids),
+        target=target,
+        place=place,
+        options=how,
+    )
 
 
 def _change(

@@ -123,7 +123,14 @@ def repair(
                 output, check_result, plan, file, release=release, server_info=(server, commands)
             )
             plan = plan._replace(stuck=tuple(repair_effects.stuck_parents(check_result, outcomes)))
-    _show(output, check_result.report, plan, outcomes, file, server_info=(server, commands))
+    _show(
+        output,
+        check_result.report,
+        plan,
+        outcomes=outcomes,
+        file=file,
+        server_info=(server, commands),
+    )
     if plan.left or plan.stuck or any(outcome.skipped for outcome in outcomes or ()):
         return errors.CHECK_FAILED
     return errors.OK if check_result.report.is_complete else errors.UNDETERMINED
@@ -172,7 +179,13 @@ def _apply(
     log_entry: dict[str, object] = {"jobs": 0, "export": file and str(file.absolute())}
     total = sum(step.problem.count for step in plan.steps)
     with (
-        logged(output, "repair", server, log_entry, _undo(commands, file) if file else ""),
+        logged(
+            output,
+            task="repair",
+            target=server,
+            details=log_entry,
+            undoing=_undo(commands, file) if file else "",
+        ),
         Export(file, server=server, db=check_result.masters.entry.db, reason="repair") as export,
         live_progress.task(output, _REPAIRING) as show,
     ):

@@ -96,8 +96,10 @@ def restore(
             saved=export,
             repeat=rerun_command + " --skip-damaged" * skip_damaged,
         )
-        choices = restore_jobs.Choices(dry_run, yes, new_ids, version, source_db)
-        return restore_jobs.run(output, server, file, origin, choices)
+        choices = restore_jobs.Choices(
+            dry_run=dry_run, yes=yes, new_ids=new_ids, release=version, source_db=source_db
+        )
+        return restore_jobs.run(output, server, path=file, origin=origin, choices=choices)
 
 
 def _typed(options: "Mapping[str, Any]") -> "Iterator[str]":

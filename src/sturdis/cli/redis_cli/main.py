@@ -93,7 +93,11 @@ def command(
         db = int(where.namespace or 0)  # -n of redis-cli
         place = replace(place, where=ClusterOptions(None, None))
     request = place.resolve_target(output, named_target(target, url, host, port), "cli")
-    return _send(output, request, spec, db, words) if words else _prompt(output, request, spec, db)
+    return (
+        _send(output, request, spec, db=db, args=words)
+        if words
+        else _prompt(output, request, spec, db)
+    )
 
 
 def _send(

@@ -104,7 +104,7 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
     The exit code is `CHECK_FAILED` if the file was saved to undo a command such as `queues remove`
     and could not be fully restored.
     """
-    result = perform(output, server, path, origin, choices)
+    result = perform(output, server, path, origin=origin, choices=choices)
     output.print_result(result.values, result.text)
     return result.status
 

@@ -316,7 +316,12 @@ def _resolve(output: Output, opts: Typed, requested_point: "Wanted") -> "Resolve
     deleted_jobs = run.flush_check(opts.store, opts.server, show_copying)
     try:
         resolved = points.resolve(
-            store, chains, requested_point, (), show_copying, deleted_jobs=deleted_jobs
+            store,
+            chains,
+            wanted=requested_point,
+            queues=(),
+            tell=show_copying,
+            deleted_jobs=deleted_jobs,
         )
     except points.AmbiguousError as error:
         resolved = point.ask_which(output, error, yes=opts.yes)

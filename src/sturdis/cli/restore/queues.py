@@ -114,12 +114,19 @@ def recover(
         with _advising_other_databases(find_left_out):
             recovery = _find(source, request, server, path)
         excluded_losses = find_left_out(recovery.exported_queues)
-        origin = origin_of(source, recovery, request.store, server, excluded_losses, loss=loss)
+        origin = origin_of(
+            source,
+            found=recovery,
+            store=request.store,
+            server=server,
+            left_out=excluded_losses,
+            loss=loss,
+        )
         # --to TIME covers all later bulk deletions, and an undecrypted part of the backup may hide
         # one.
         status = UNDETERMINED if recovery.unopened and recovery.since_ms is not None else OK
         if recovery.outcomes and server:
-            result = restore_jobs.perform(output, server, path, origin, choices)
+            result = restore_jobs.perform(output, server, path, origin=origin, choices=choices)
             affected = set[Queue]() if dry_run else _with_parents(recovery.outcomes, path)
             is_racing = not dry_run and any(queue.has_lost_counter for queue in recovery.outcomes)
             return dataclasses.replace(result, status=status, needs_second_pass=is_racing), affected

@@ -51,7 +51,14 @@ class Recovery:
         self._server = _live_server(typed, is_needed=self._source.needs_server or not typed.dry_run)
         policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
         options = Options(policy, typed.pause, typed.release or 0, typed.again)
-        self._request = Request(typed.store, (), plan.Latest(), options, typed.only, typed.server)
+        self._request = Request(
+            store=typed.store,
+            queues=(),
+            wanted=plan.Latest(),
+            options=options,
+            only=typed.only,
+            server=typed.server,
+        )
         self._affected_queues: dict[str, tuple[Reached, set[Queue]]] = {}
         """The queues to check, by the address through which they were restored."""
 

@@ -65,7 +65,9 @@ def run(
             screen.suggestion(f"The server was emptied. {_TO_UNDO}", build_command(position))
         )
 
-    result = replacing.replace_data(request, target, confirm, show_copying, on_emptied)
+    result = replacing.replace_data(
+        request, target, agree=confirm, tell=show_copying, on_undo=on_emptied
+    )
     if output.json:
         values = msgspec.to_builtins(result)
         location_fields = {"target": result.restored.place, "store": request.store}

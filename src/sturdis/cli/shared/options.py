@@ -289,11 +289,11 @@ class ReachOptions:
         commands = replace(typed, password_file=self.password_file)
         password = self._read_password(output)
         request = TargetRequest(
-            address,
-            password,
-            self.tls,
-            commands,
-            verb,
+            address=address,
+            password=password,
+            tls=self.tls,
+            commands=commands,
+            verb=verb,
             master_name=self.master_name,
             on_billed=cost.announcer(output, verb),
             dotenv=dotenv.find_with_server() if address is None else None,
@@ -471,7 +471,13 @@ def reach_options(command: Command) -> Command:
         master_name: str | None,
         **options: Any,
     ) -> Any:
-        tls = Tls(tls_ca, tls_cert, tls_key, tls_server_name, tls_insecure)
+        tls = Tls(
+            ca=tls_ca,
+            cert=tls_cert,
+            key=tls_key,
+            server_name=tls_server_name,
+            insecure=tls_insecure,
+        )
         reach = ReachOptions(password_file, tls, master_name)
         return command(*arguments, reach=reach, **options)
 

@@ -211,7 +211,13 @@ def _wrap(
     for line in text.split("\n"):
         start = subsequent_indent if rows else initial_indent
         if terminal.is_terminal(stream):
-            rows += wrapped(line, terminal.columns(stream), subsequent_indent, start, _width)
+            rows += wrapped(
+                line,
+                width=terminal.columns(stream),
+                indent=subsequent_indent,
+                start=start,
+                measure=_width,
+            )
         else:
             rows.append(start + line if line else start.rstrip())
     return rows

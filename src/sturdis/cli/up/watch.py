@@ -46,7 +46,9 @@ def beside(
         def notify_and_watch(notice: Notice | ArchiveNotice) -> None:
             notify(notice)
             if isinstance(notice, Ready):
-                watcher_context = _watching(output, request, settings, notice.serving, port)
+                watcher_context = _watching(
+                    output, request, settings, server=notice.serving, port=port
+                )
                 try:
                     stack.enter_context(watcher_context)
                 except SturdisError as error:  # no reason to stop the server

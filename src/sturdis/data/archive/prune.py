@@ -83,7 +83,7 @@ def remove_expired(
     chains = tuple(encryption.openable(store, chains))  # the snapshot that remains must be checked
     oldest = retention.oldest_snapshot_to_keep(chains, since)
     if oldest is None:
-        return Expired(since, (), 0, held_by, exempt)
+        return Expired(since_ms=since, objects=(), size=0, held_by=held_by, kept=exempt)
     chain, snapshot = oldest
     record = segments.read_record(store, chain, snapshot)
     expired = retention.expired(tuple(sizes), chains, since)
@@ -97,7 +97,13 @@ def remove_expired(
     names = tuple(
         name for name in expired if not (name in retained_names or name.startswith(uncertain))
     )
-    plan = Expired(since, names, sum(map(sizes.__getitem__, names)), held_by, exempt)
+    plan = Expired(
+        since_ms=since,
+        objects=names,
+        size=sum(map(sizes.__getitem__, names)),
+        held_by=held_by,
+        kept=exempt,
+    )
     if names and not dry_run:
         for _chunk in segments.read_snapshot(store, chain, snapshot, record):
             pass  # checks its hash

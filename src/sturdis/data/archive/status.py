@@ -147,9 +147,9 @@ def status_of(
     if link is not None and coverage.newest and (risk := stale_snapshot.read_risk(link.address)):
         notes.append(f"{risk.what}: {risk.why}. To fix this {risk.fix}")
     return Status(
-        coverage.newest, lag_bytes, test_result, tuple(problems), tuple(losses),
-        tuple(notes), advice, tuple(faults),
-        tuple(review.of_failed_jobs),
+        chain=coverage.newest, behind=lag_bytes, proof=test_result, problems=tuple(problems), losses=tuple(losses),
+        notes=tuple(notes), advice=advice, faults=tuple(faults),
+        of_failed_jobs=tuple(review.of_failed_jobs),
     )  # fmt: skip
 
 

@@ -59,13 +59,26 @@ def reached(
         new_socket = stack.enter_context(PortForward(cluster, master.pod, _port(source)))
         with _explained(old_socket, source):
             old = stack.enter_context(_old_server(old_pod, source, old_socket))
-        new = _new_server(cluster, deployed_spec, master, target.password, source, new_socket)
+        new = _new_server(
+            cluster,
+            spec=deployed_spec,
+            deployment=master,
+            password=target.password,
+            source=source,
+            socket=new_socket,
+        )
         stack.enter_context(new)
         if metadata.is_replicated(deployed_spec):
             new.sentinels = _sentinels(cluster, deployed_spec, new.usual, stack)
         with _explained(old_socket, old), _explained(new_socket, new):
             environment = ClusterPlace(
-                cluster, deployed_spec, old_pod, old, new, forwards=forwards, pod=master.pod
+                cluster=cluster,
+                spec=deployed_spec,
+                found=old_pod,
+                old=old,
+                new=new,
+                forwards=forwards,
+                pod=master.pod,
             )
             if source.tls is not None:  # as in `verify`: redis-py has no TLS on Unix sockets
                 plaintext_socket = stack.enter_context(PortForward(cluster, master.pod, REDIS_PORT))
@@ -178,7 +191,12 @@ def _new_server(  # noqa: PLR0917  one caller
     except AccessError as error:
         has_password = password is not None
         raise kubernetes_pod.denied(
-            deployment, pod, spec, error.why, cluster.commands, given=has_password
+            place=deployment,
+            pod=pod,
+            spec=spec,
+            why=error.why,
+            commands=cluster.commands,
+            given=has_password,
         ) from error
 
 

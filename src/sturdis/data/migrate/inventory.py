@@ -68,7 +68,11 @@ def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text:
     )
     example = printable((expiring_hash or b"").decode(errors="replace"))
     return Inventory(
-        tuple(other_keys), expiring_hash is not None, has_expiry_encoding, idempotent_count, example
+        other_keys=tuple(other_keys),
+        fields_expire=expiring_hash is not None,
+        has_expiry_encoding=has_expiry_encoding,
+        idempotent_streams=idempotent_count,
+        expiring_hash=example,
     )
 
 

@@ -85,7 +85,12 @@ class Survey(Struct, frozen=True):
     def transfer(self) -> Transfer:
         """The transfer from source to target, for the compatibility checks."""
         return Transfer(
-            self.source, self.target, self.uses_copy, self.inventory, self.databases, self.libraries
+            sender=self.source,
+            receiver=self.target,
+            copies=self.uses_copy,
+            inventory=self.inventory,
+            databases=self.databases,
+            libraries=self.libraries,
         )
 
     @property

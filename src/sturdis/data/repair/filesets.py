@@ -221,11 +221,11 @@ def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
     )
     names = [to_text(entry.name) for entry in missing]
     return FileSet(
-        None if base_lost else base,
-        tuple(present),
-        f"missing: {', '.join(names)}" if names else "",
-        base_lost,
-        gaps - {b""},
+        base=None if base_lost else base,
+        increments=tuple(present),
+        problem=f"missing: {', '.join(names)}" if names else "",
+        base_lost=base_lost,
+        gap_before=gaps - {b""},
     )
 
 
@@ -304,7 +304,14 @@ def _file_set(
         for entry, previous in zip(increments, numbers, strict=False)
         if previous is not None and entry.sequence > previous + (entry is not increments[0])
     )
-    return FileSet(base, tuple(increments), problem, base is None, gaps, undecided)
+    return FileSet(
+        base=base,
+        increments=tuple(increments),
+        problem=problem,
+        base_lost=base is None,
+        gap_before=gaps,
+        undecided=undecided,
+    )
 
 
 def _with_rank(
@@ -333,7 +340,13 @@ def _with_rank(
             unread += not latest or file.last is None or file.last >= latest - APART
     base_lost = file_set.base_lost or (file_set.base is None and bool(bases))
     base_damaged = base is not None and not base.is_whole
-    rank = Rank(unread, base_lost, len(file_set.gap_before), base_damaged, omitted)
+    rank = Rank(
+        unread=unread,
+        base_lost=base_lost,
+        holes=len(file_set.gap_before),
+        base_damaged=base_damaged,
+        omitted=omitted,
+    )
     return replace(file_set, base_lost=base_lost, rank=rank)
 
 

@@ -297,11 +297,11 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         created_at = servers.created(text[: servers.HEAD_BYTES])
         is_empty = servers.is_empty(text[: servers.HEAD_BYTES])
         return StoredFile(
-            name,
-            len(text),
-            created_at,
-            created_at,
-            modified,
+            name=name,
+            size=len(text),
+            first=created_at,
+            last=created_at,
+            modified=modified,
             is_empty=is_empty,
             is_whole=verdict.intact,
         )
@@ -458,7 +458,15 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         old = [name for name in names if name not in stay and filesets.is_part(name)]
         text = None if manifest is None else manifest.decode(errors="surrogateescape")
         with unwritable(self.path):
-            self._write_marker(Marker(str(self.keep), text, [*map(os.fsdecode, new)], old, undoes))
+            self._write_marker(
+                Marker(
+                    keep=str(self.keep),
+                    manifest=text,
+                    new=[*map(os.fsdecode, new)],
+                    old=old,
+                    undoes=undoes,
+                )
+            )
             for number, (name, source) in enumerate(new.items()):
                 with self._open_source(source) as content, rights.of_owner(self.path):
                     copies.copy_verified(content, self.get_file_path(name))

@@ -46,7 +46,7 @@ def correct(
         (offset, byte)
         for offset, replacements in _candidates(text, start, fault, arities)
         for byte in replacements
-        if byte != text[offset] and _is_valid_with(text, start, arities, offset, byte)
+        if byte != text[offset] and _is_valid_with(text, start, arities, offset=offset, byte=byte)
     ]
     if len(fixes) != 1:
         return None

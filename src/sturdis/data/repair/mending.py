@@ -273,13 +273,13 @@ class _Mender:
         self._after_loss = self._after_loss or bool(file_regions.gaps)
         self.mending.files.append(
             MendedFile(
-                increment.name,
-                file_regions.size - increment.start,
-                file_regions.gaps,
-                writer.pieces,
-                writer.units,
-                file_regions.kept,
-                file_regions.corrections,
+                name=increment.name,
+                size=file_regions.size - increment.start,
+                gaps=file_regions.gaps,
+                pieces=writer.pieces,
+                units=writer.units,
+                kept=file_regions.kept,
+                corrections=file_regions.corrections,
             )
         )
 

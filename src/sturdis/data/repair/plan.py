@@ -251,7 +251,15 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
     old_names = {entry.name: old for old, entry in entries.items()}
     base = _base_state(files, snapshot, repaired_files)
     manifest = Manifest(tuple(entries.values()))
-    return Draft(parts, base, snapshot, repaired_files, manifest, contents, old_names)
+    return Draft(
+        parts=parts,
+        base=base,
+        snapshot=snapshot,
+        mending=repaired_files,
+        manifest=manifest,
+        contents=contents,
+        former=old_names,
+    )
 
 
 def _settled(
@@ -281,7 +289,13 @@ def _increments(files: FileSet, parts: FolderParts) -> Iterator[Increment]:
         start = snapshot.end if snapshot else 0
         lost = snapshot is not None and snapshot.state.lacks_records
         text = parts.texts[files.base.name]
-        yield Increment(to_text(files.base.name), text, lost, start, parts.correcting)
+        yield Increment(
+            name=to_text(files.base.name),
+            text=text,
+            lost_before=lost,
+            start=start,
+            correcting=parts.correcting,
+        )
     for number, entry in enumerate(files.increments):
         follows_loss = (lost and number == 0) or entry.name in files.gap_before
         text = parts.texts.get(entry.name, b"")
@@ -338,13 +352,13 @@ def file_plans(draft: Draft, sizes: Mapping[bytes, int]) -> Iterator[FilePlan]:
         kept_bytes = file.pieces.kept_bytes
         added_bytes = max(0, sizes.get(new_name, kept_bytes) - kept_bytes)
         yield FilePlan(
-            file.name,
-            to_text(new_name),
-            file.gaps,
-            kept_bytes,
-            file.units,
-            added_bytes,
-            len(file.corrections),
+            name=file.name,
+            becomes=to_text(new_name),
+            gaps=file.gaps,
+            kept=kept_bytes,
+            units=file.units,
+            added=added_bytes,
+            corrected=len(file.corrections),
         )
 
 
@@ -367,7 +381,13 @@ def read_over(file: mending.MendedFile, becomes: str) -> FilePlan:
     dropped = tuple(gap for gap in file.gaps if gap.kind is not GapKind.CORRUPT)
     corrected = len(file.gaps) - len(dropped) + len(file.corrections)
     return FilePlan(
-        file.name, becomes, dropped, file.size - sum(gap.size for gap in dropped), 0, 0, corrected
+        name=file.name,
+        becomes=becomes,
+        gaps=dropped,
+        kept=file.size - sum(gap.size for gap in dropped),
+        units=0,
+        added=0,
+        corrected=corrected,
     )
 
 
@@ -434,7 +454,11 @@ def losses(
     text = draft.parts.texts[base_file.name] if base_file else b""
     unplaced = tuple(_unplaced_keys(text, stretch) for stretch in salvaged.unplaced)
     return Losses(
-        lost, draft.snapshot.missing_key_counts, names, salvaged.possible_fields, unplaced
+        jobs=lost,
+        keys=draft.snapshot.missing_key_counts,
+        names=names,
+        possible_fields=salvaged.possible_fields,
+        unplaced=unplaced,
     )
 
 

@@ -188,7 +188,13 @@ class Planner:
             if snapshot.found is not None and snapshot.found.newer:
                 raise guard.newer_base(str(self._folder.path), snapshot.found.newer)
         self._set_corrections(files, right=False)  # another draft may have read them, too
-        parts = FolderParts(files, self._contents.texts, snapshot, correcting, self._database)
+        parts = FolderParts(
+            files=files,
+            texts=self._contents.texts,
+            snapshot=snapshot,
+            correcting=correcting,
+            database=self._database,
+        )
         draft = repair_plan.make_draft(parts, self._arities, deep=deep)
         if correcting:
             for file in draft.mending.files:

@@ -54,7 +54,13 @@ def repair(
         if not dry_run:
             folder.require_writable()
         with Scratch(binary) as scratch:
-            verified_plan = Planner(folder, contents, scratch, tell, assume_database).plan()
+            verified_plan = Planner(
+                folder=folder,
+                contents=contents,
+                scratch=scratch,
+                tell=tell,
+                database=assume_database,
+            ).plan()
             name = original.find(folder.path) if verified_plan.plan.is_needed else ""
             repaired = original.rebuild(name, folder, verified_plan, scratch) if name else None
             plan = replace(verified_plan.plan, original=name, repairs_original=repaired is not None)

@@ -130,7 +130,13 @@ def settled(
     }
     salvaged = salvage.placed(text, snapshot.found, replace(evidence, written=written_keys))
     omitted = (
-        Loss(run.start, run.end, run.database, (), "its database is unknown")
+        Loss(
+            start=run.start,
+            end=run.end,
+            database=run.database,
+            keys=(),
+            why="its database is unknown",
+        )
         for stretch in salvaged.unplaced
         for run in stretch.runs
     )

@@ -235,7 +235,13 @@ def follow(
         ArchiveError: `archive.moment`: an object is damaged; the last point before it is named.
     """
     position = layout.position(record.history, record.offset)
-    fetched = Fetched(record, position, record.time_ms, 0, selection.reaches_end)
+    fetched = Fetched(
+        record=record,
+        position=position,
+        time_ms=record.time_ms,
+        segments=0,
+        is_latest=selection.reaches_end,
+    )
     yield b"", fetched
     for segment in _segments(store, selection, record):
         body, fetched = _up_to_point(segment, selection, fetched)
@@ -267,7 +273,7 @@ def _segments(store: Store, selection: Selection, record: SnapshotRecord) -> Ite
     last_ms = first.time_ms
     try:
         for segment in segments.read_chained(
-            store, chain, selection.segments, first.number, record.chain_end
+            store, chain, objects=selection.segments, number=first.number, before=record.chain_end
         ):
             yield segment
             last_ms = segment.head.time_ms
@@ -292,4 +298,10 @@ def _up_to_point(
         body, end = body[: pending.end], head.start + pending.end - segment.prefix
     is_latest = previous.is_latest and end == head.end
     position = layout.position(head.history, end)
-    return body, Fetched(previous.record, position, head.time_ms, previous.segments + 1, is_latest)
+    return body, Fetched(
+        record=previous.record,
+        position=position,
+        time_ms=head.time_ms,
+        segments=previous.segments + 1,
+        is_latest=is_latest,
+    )

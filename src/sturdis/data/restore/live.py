@@ -226,7 +226,13 @@ class Copying:
     def _copy_all(
         self, databases: Sequence[int], total: int, external_changes: ForeignChanges, log: KeyLog
     ) -> None:
-        transfer = Transfer(self._source, self._target, self._address, log, self._dialect)
+        transfer = Transfer(
+            source=self._source,
+            target=self._target,
+            address=self._address,
+            log=log,
+            dialect=self._dialect,
+        )
         keyspace_info = client.info(self._source, "keyspace")
         # An expiring hash field is reported like a change by another client.
         can_detect = not (isinstance(keyspace_info, Unseen) or replies.fields_expire(keyspace_info))

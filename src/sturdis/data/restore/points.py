@@ -105,7 +105,7 @@ def resolve(
     if isinstance(wanted, BeforeFlush | BeforeAccident):
         restorable, unopened = encryption.searchable(store, chains)
         with encryption.searching(unopened):
-            choices = _before(store, restorable, wanted, queues, tell)
+            choices = _before(store, restorable, requested=wanted, queues=queues, on_progress=tell)
         choices = [replace(choice, doubt=str(unopened or "")) for choice in choices]
         if isinstance(wanted, BeforeAccident):
             if len(choices) > 1:
@@ -234,7 +234,9 @@ def _before(
     on_progress: Tell,
 ) -> list[Resolved]:
     """Return the point before each matching deletion, oldest first, or raise if none match."""
-    matches, damaged = search(store, restorable, requested, queues, on_progress)
+    matches, damaged = search(
+        store, whole=restorable, wanted=requested, queues=queues, tell=on_progress
+    )
 
     gaps_from = cache(lambda number: gaps_between(store, restorable[number:]))
 

@@ -190,7 +190,14 @@ def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
         else ()
     )
     problems = (coverage.lacking,) if coverage.lacking else ()
-    return Measured(counted_queues, position, counts, problems, losses, coverage.chains)
+    return Measured(
+        queues=counted_queues,
+        place=position,
+        counted=counts,
+        problems=problems,
+        losses=losses,
+        chains=coverage.chains,
+    )
 
 
 def _behind(address: str, why: str, do: str = "") -> ArchiveError:
@@ -239,7 +246,14 @@ def _store(store: Store, result: Proof) -> Proof:
 def _proof(live: Measured, differences: Sequence[str]) -> Proof:
     position = layout.position(live.place.histories[0], live.place.offset)
     keys, jobs = sum(live.counted.lasting.values()), sum(live.counted.jobs)
-    return Proof(clock.now_ms(), position, keys, jobs, len(live.queues), tuple(differences))
+    return Proof(
+        time_ms=clock.now_ms(),
+        position=position,
+        keys=keys,
+        jobs=jobs,
+        queues=len(live.queues),
+        differences=tuple(differences),
+    )
 
 
 def _queues(link: Link) -> list[Queue]:

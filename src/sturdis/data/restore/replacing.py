@@ -117,7 +117,13 @@ def replace_data(
         with _connected(address, store) as server:
             undo = server.flush_all(on_undo) if swap_plan.empties_first else None
             with server.reserve_spare_databases(swap_plan):
-                server.stage_keys(swap_plan, temp_server.link, dialect, tell, loaded.keys)
+                server.stage_keys(
+                    planned=swap_plan,
+                    source=temp_server.link,
+                    dialect=dialect,
+                    tell=tell,
+                    total=loaded.keys,
+                )
                 previous_position = server.swap_in(swap_plan, temp_server.link)
         return replace(replacement, undo=undo or previous_position)
 
@@ -149,7 +155,13 @@ class _LiveServer:
         maxmemory = replies.number(_info(self.link, "memory"), "maxmemory")
         current = replace(_contents(self.link), keys=self.keys())
         databases = int(replies.texts(setting)[-1])
-        return swap.plan(current, restored, databases, maxmemory, str(self._address))
+        return swap.plan(
+            live=current,
+            restored=restored,
+            databases=databases,
+            maxmemory=maxmemory,
+            name=str(self._address),
+        )
 
     def require_archived(self) -> bool:
         """Wait until the server's data is backed up.
@@ -215,7 +227,9 @@ class _LiveServer:
         """Copy all keys into the spare databases."""
         pace = self._throttle()
         with KeyLog() as log:
-            transfer = Transfer(source, self.link, self._address, log, dialect)
+            transfer = Transfer(
+                source=source, target=self.link, address=self._address, log=log, dialect=dialect
+            )
             for db, spare in planned.spares.items():
                 transfer.select(db, spare)
                 for keys in transfer.scan_batches():

@@ -214,7 +214,13 @@ def staged(
         def write() -> None:
             with Link(address, reply_seconds=None) as link:
                 require_unused(link, address)
-                copier = Copying(temp_server.link, link, address, tell, dialect)
+                copier = Copying(
+                    source=temp_server.link,
+                    target=link,
+                    address=address,
+                    tell=tell,
+                    dialect=dialect,
+                )
                 copier.run(sorted(temp_server.keys()), restored.keys)
 
         yield restored, write
@@ -417,9 +423,9 @@ class Restoring:
         life.link.call("SELECT", 0)
         counts = {str(queue.queue): _nonzero(queue.counts) for queue, _db in snapshots}
         return Restored(
-            "", fetched.time_ms, fetched.position, fetched.is_latest, unfinished_ms, pause,
-            counts, sum(life.keys().values()), count_libraries(life.link),
-            self.selection.gaps, idempotent_streams=fetched.idempotent_streams,
+            place="", time_ms=fetched.time_ms, position=fetched.position, is_latest=fetched.is_latest, unfinished_ms=unfinished_ms, paused=pause,
+            jobs=counts, keys=sum(life.keys().values()), libraries=count_libraries(life.link),
+            gaps=self.selection.gaps, idempotent_streams=fetched.idempotent_streams,
         )  # fmt: skip
 
 

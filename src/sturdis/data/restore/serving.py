@@ -111,7 +111,17 @@ def run(
         recorded_as=str(server.without_login()), expect=expect,
     )  # fmt: skip
     on_proof = partial(_expect_proofs, archiver, keep)
-    source = Source(store, owner, server, notify, keep, stop, Lock(), find_master, on_proof)
+    source = Source(
+        store=store,
+        owner=owner,
+        login=server,
+        tell=notify,
+        keep=keep,
+        stop=stop,
+        renewing=Lock(),
+        find_master=find_master,
+        on_proof=on_proof,
+    )
     with _Listener(port, source).serve_in_background():
         archiver.run_with_retries(stop)
 
@@ -388,7 +398,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         self._wait_for_ack()
         source_address = segments.read_record(store, chain, selection.snapshot).address
         with Primary(replica, self._source.stop) as server:
-            return snapshot.take(server, store, chain, last, source_address)
+            return snapshot.take(server, store, chain, last=last, archived=source_address)
 
     def _send(self, selection: Selection) -> Fetched:
         """Send a restore point, and return when the server has applied it."""

@@ -86,7 +86,7 @@ def make(
                 )
             content = chunks(files.parts / os.fsdecode(manifest.base.name))
             origin = Origin(version, keys, fetched.record.address)
-            size = _store(store, selection.chain, last, origin, content)
+            size = _store(store, selection.chain, last, origin=origin, content=content)
     return Made(last.head.time_ms, size, fetched.segments, last.head.end)
 
 
@@ -106,7 +106,7 @@ def take(server: Primary, store: Store, chain: Chain, last: Segment, archived: s
     """
     server.send_psync("?", -1)
     origin = Origin(server.server, server.keys, archived)
-    size = _store(store, chain, last, origin, server.read_snapshot())
+    size = _store(store, chain, last, origin=origin, content=server.read_snapshot())
     return Made(last.head.time_ms, size, 0, last.head.end)
 
 
@@ -134,8 +134,8 @@ def _store(
     upload = SnapshotUpload(content)
     store.upload(chain.snapshot_name(position), upload)
     record = SnapshotRecord(
-        head.history, head.end, head.time_ms, origin.server, origin.keys, upload.size,
-        upload.sha256, last.sha256, head.db, origin.address,
+        history=head.history, offset=head.end, time_ms=head.time_ms, server=origin.server, keys=origin.keys, size=upload.size,
+        sha256=upload.sha256, chained=last.sha256, db=head.db, address=origin.address,
     )  # fmt: skip
     store.create(chain.record_name(position), segments.packed_record(record))
     return upload.size

@@ -174,7 +174,14 @@ class CopyFolder:
         if program:
             programs.remember(self._path, program)
         server = str(record.server)
-        return Copied(origin.address, str(self._path), tuple(names), size, left_out, server)
+        return Copied(
+            address=origin.address,
+            folder=str(self._path),
+            files=tuple(names),
+            size=size,
+            left_out=left_out,
+            server=server,
+        )
 
     def _verify_and_truncate(self, entry: ManifestEntry, *, last: bool) -> int:
         path = self.parts / os.fsdecode(entry.name)

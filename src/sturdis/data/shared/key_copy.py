@@ -123,7 +123,7 @@ def read_values(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[V
         Value(
             key,
             expiry != LASTS or (kind == "hash" and dialect.fields_expire),
-            _writes(source, key, kind, reply, expiry, dialect),
+            _writes(source, key, kind, first=reply, expiry=expiry, dialect=dialect),
         )
         for (key, kind), reply, expiry in zip(kinds.items(), first_pages, expiries, strict=True)
         if reply is not None and expiry != EXPIRED

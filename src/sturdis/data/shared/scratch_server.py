@@ -99,13 +99,13 @@ def _queues(link: Link, db: int) -> Iterator[QueueJobs]:
     for snapshot in snapshots:
         job_ids = ids[snapshot.queue]
         yield QueueJobs(
-            db,
-            snapshot.queue.base.encode(),
-            {part.encode(): members for part, members in job_ids.states.items()},
-            job_ids.hashes,
-            frozenset(without_data[snapshot.queue]),
-            by_hash[snapshot.queue],
-            snapshot.counter,
+            db=db,
+            base=snapshot.queue.base.encode(),
+            states={part.encode(): members for part, members in job_ids.states.items()},
+            hashes=job_ids.hashes,
+            without_data=frozenset(without_data[snapshot.queue]),
+            by_hash=by_hash[snapshot.queue],
+            counter=snapshot.counter,
         )
 
 

@@ -303,7 +303,9 @@ class Deployment:
             containers[workload.SENTINEL] = SENTINEL_PORT
         for pod in self._iter_pod_refs():
             for container, port in containers.items():
-                missing = logins.unknown(self.cluster, self.spec, pod, container, port)
+                missing = logins.unknown(
+                    self.cluster, self.spec, pod, container=container, port=port
+                )
                 if not isinstance(missing, Unseen):
                     yield (pod, container, port), missing
 
@@ -365,7 +367,7 @@ class Deployment:
         """
         for (pod, container, port), unknown in self._iter_missing_logins():
             if to_add := [login for login in unknown if login in new]:
-                logins.learn(self.cluster, pod, container, to_add, port)
+                logins.learn(self.cluster, pod, container, logins=to_add, port=port)
         sturdis_login = next((login for login in new if login.user == STURDIS.name), None)
         if sturdis_login is not None and metadata.is_replicated(self.spec):
             for pod in self._iter_pod_refs():

@@ -217,7 +217,9 @@ def label_step(spec: Spec, facts: Facts) -> Step | None:
     ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
     note = "so that the new StatefulSet adopts it"
     patch = {"metadata": {"labels": missing, "uid": _uid(pod)}}
-    return Step(Action.LABEL, ref, patch, _uid(pod), changes, note)
+    return Step(
+        action=Action.LABEL, ref=ref, manifest=patch, uid=_uid(pod), changes=changes, note=note
+    )
 
 
 def _is_left_behind(spec: Spec, pod: Manifest) -> bool:

@@ -141,7 +141,11 @@ def prepare(
         downtime = topology.downtime_notice(desired_spec, facts, steps)
         unchecked = tuple(fit.unchecked(desired_spec, facts))
         apply_plan = Plan(
-            cluster.commands, tuple(steps), (*warnings, *unchecked), downtime, unchecked
+            commands=cluster.commands,
+            steps=tuple(steps),
+            warnings=(*warnings, *unchecked),
+            downtime=downtime,
+            unchecked=unchecked,
         )
         if not agree(apply_plan):
             return Applied(apply_plan, done=False, serves=False, seconds=0.0)
@@ -210,7 +214,13 @@ def _plan(deployment: Deployment, *, adopt: bool, waits: bool) -> Plan:
         *deployment.take_warnings(),
         *(f"reports may be incomplete without permission to {right}" for right in missing),
     )
-    return Plan(commands, steps, warnings, topology.downtime_notice(spec, facts, steps), unchecked)
+    return Plan(
+        commands=commands,
+        steps=steps,
+        warnings=warnings,
+        downtime=topology.downtime_notice(spec, facts, steps),
+        unchecked=unchecked,
+    )
 
 
 def _tried(step: Step, facts: Facts, deployment: Deployment) -> Step:

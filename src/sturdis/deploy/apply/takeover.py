@@ -371,16 +371,16 @@ def parse(text: str) -> Persistence | Unseen:
     flags = ("aof_rewrite_in_progress", "aof_rewrite_scheduled")
     settings = {key.removeprefix(SETTING): value for key, value in fields.items() if value}
     return Persistence(
-        fields["aof_enabled"] == "1",
-        any(fields.get(flag, "0") != "0" for flag in flags),
-        fields.get("aof_last_bgrewrite_status", "ok") != "ok",
-        fields.get("redis_version", ""),
-        {
+        is_on=fields["aof_enabled"] == "1",
+        is_rewriting=any(fields.get(flag, "0") != "0" for flag in flags),
+        has_failed=fields.get("aof_last_bgrewrite_status", "ok") != "ok",
+        version=fields.get("redis_version", ""),
+        settings={
             key: settings[key]
             for key in ("dir", *OURS)
             if SETTING + key in fields and key in settings
         },
-        replies.number(settings, "databases") or servers.DATABASES,
+        databases=replies.number(settings, "databases") or servers.DATABASES,
     )
 
 
@@ -408,7 +408,9 @@ def persistence_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         yield _single_file(spec, facts, container)
     if isinstance(facts.persistence, Persistence):
         folder = data_folder(container, data_volume(pod_spec))
-        yield from _wrong_persistence(spec, facts, container, facts.persistence, folder)
+        yield from _wrong_persistence(
+            spec, facts, container, persistence=facts.persistence, folder=folder
+        )
     elif not _is_on_by_arguments(container):
         why = facts.persistence.reason if facts.persistence else "the server is not running"
         yield refused(

@@ -83,7 +83,7 @@ def render(
         rendered, sums_path = chart.chart(file), chart.sums_path(file)
     else:
         rendered, sums_path = tree.tree(file, _source(file, folder)), tree.sums_path(file)
-    plan = _plan(folder, file, rendered, sums_path, commands or Commands())
+    plan = _plan(folder, file, rendered, sums_path=sums_path, commands=commands or Commands())
     if agree is not None:
         _carry_out(plan, folder, agree)
     return plan
@@ -93,7 +93,9 @@ def _plan(
     folder: Path, file: SpecFile, rendered: tree.Tree, sums_path: str, commands: Commands
 ) -> RenderPlan:
     existing, origin = _existing(folder, rendered, sums_path), _origin(file, folder)
-    plan = tree.plan(str(folder), rendered, sums_path, existing, origin)
+    plan = tree.plan(
+        folder=str(folder), rendered=rendered, sums_path=sums_path, found=existing, origin=origin
+    )
     # A chart may be replacing a Kustomize tree in the same directory.
     policy_warnings = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
     topology_warnings = topology.warnings(file, existing, commands) if plan.changes else ()

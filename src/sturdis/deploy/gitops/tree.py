@@ -334,7 +334,13 @@ def plan(
     text = f"{sums}# spec: {origin}\n" if origin else sums
     desired = {**rendered, sums_path: text}
     changes = [
-        _change(path, found.get(path), desired.get(path), before.get(path), sums_path)
+        _change(
+            path,
+            old=found.get(path),
+            new=desired.get(path),
+            recorded=before.get(path),
+            sums_path=sums_path,
+        )
         for path in sorted(desired.keys() | before.keys())
         if found.get(path) != desired.get(path)
     ]
@@ -345,7 +351,14 @@ def plan(
     }:
         changes = []  # ignore changes that only affect comments
     problems, notes = _moves(sums_path, found, desired)
-    return RenderPlan(folder, tuple(changes), sums_path, text, problems, notes)
+    return RenderPlan(
+        folder=folder,
+        changes=tuple(changes),
+        sums_path=sums_path,
+        sums=text,
+        problems=problems,
+        notes=notes,
+    )
 
 
 def _moves(

@@ -218,7 +218,7 @@ def decide(
         waits=not is_grown(claim, facts.pod, desired_size),
         stateful_set=step,
         keeper="" if set_of(spec, facts) is not None and not _is_behind(spec, facts) else manager,
-        warnings=tuple(_warnings(spec, rendered, facts, former, step)),
+        warnings=tuple(_warnings(spec, rendered, facts, old_template=former, step=step)),
         downtime=_downtime(spec, former, step),
         helm_release=release,
     )
@@ -299,7 +299,13 @@ def _claim_step(spec: Spec, claim: Manifest) -> Step:
     changes = {"metadata": {"uid": uid}, "spec": {"resources": {"requests": {"storage": size}}}}
     before = units.canonical_bytes(asked_bytes(claim))
     ref = Ref(CLAIM, claim["metadata"]["name"], spec.namespace)
-    return Step(Action.GROW, ref, changes, uid, (Change(REQUEST, before, size),))
+    return Step(
+        action=Action.GROW,
+        ref=ref,
+        manifest=changes,
+        uid=uid,
+        changes=(Change(REQUEST, before, size),),
+    )
 
 
 def _stateful_set_step(
@@ -324,7 +330,14 @@ def _stateful_set_step(
     )
     note = "its volume claim template cannot be changed; the pod keeps running"
     manifest = grown_set(live, desired_size)
-    return Step(Action.RECREATE, ref, manifest, live["metadata"]["uid"], changes, note=note)
+    return Step(
+        action=Action.RECREATE,
+        ref=ref,
+        manifest=manifest,
+        uid=live["metadata"]["uid"],
+        changes=changes,
+        note=note,
+    )
 
 
 def _is_behind(spec: Spec, facts: Facts) -> bool:

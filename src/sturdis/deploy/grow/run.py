@@ -144,7 +144,7 @@ def grow_deployment(
     servers: Sequence[Deployment | Member] = members or [live]
     for server, state in zip(servers, member_facts or [facts], strict=True):
         if grow_plan.waits and state.claim is not None:
-            _wait(spec, server, grow_plan, waiting, seconds)
+            _wait(spec, live=server, growth=grow_plan, waiting=waiting, seconds=seconds)
     execute(grow_plan.build_recreate_plan(), live, done)
     old_pods = [state.pod for state in member_facts or [facts]]
     pods = (

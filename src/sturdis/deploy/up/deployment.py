@@ -149,7 +149,11 @@ def adopted_address(folder: DataFolder, request: UpRequest) -> ports.ProbeAddres
     """
     holder = address.parse(folder.holder_address)
     probe_address = ports.ProbeAddress(
-        holder.host, holder.port, folder.conf, request.password, folder.holder_socket
+        host=holder.host,
+        port=holder.port,
+        conf=folder.conf,
+        password=request.password,
+        socket=folder.holder_socket,
     )
     try:
         reply = ports.ping(probe_address, seconds=ports.REPLY_SECONDS)
@@ -238,7 +242,14 @@ class Deployment:
 
         binary = self.offer.server.path
         samples = self.stack.enter_context(
-            archiving(self.request, self.folder.path, store, address, notify, program=binary)
+            archiving(
+                self.request,
+                folder=self.folder.path,
+                store=store,
+                address=address,
+                notify=notify,
+                program=binary,
+            )
         )
         self.more_metrics.append(samples)
         return str(store)
@@ -286,12 +297,29 @@ def prepare(request: UpRequest) -> Iterator[Deployment]:
             path=probe_address.socket,
         )
         metrics.serve(address)
-        server_info = describe(request, folder, offer, probe_address.port, metrics.port)
+        server_info = describe(
+            request, folder, offer, port=probe_address.port, metrics_port=metrics.port
+        )
         stack.callback(signals.ignore)
         environ = environment(server_info, request.password)
-        host = LocalHost(offer.server, folder, probe_address, request.command, environ)
+        host = LocalHost(
+            server=offer.server,
+            folder=folder,
+            place=probe_address,
+            command=request.command,
+            environ=environ,
+        )
         archiver = None if archive is None else (archive, address)
-        yield Deployment(host, server_info, request, folder, offer, stack, archiver, metrics.more)
+        yield Deployment(
+            host=host,
+            planned=server_info,
+            request=request,
+            folder=folder,
+            offer=offer,
+            stack=stack,
+            archived=archiver,
+            more_metrics=metrics.more,
+        )
 
 
 def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
@@ -329,12 +357,14 @@ def _place(request: UpRequest, folder: DataFolder) -> ports.ProbeAddress:
     port = _claim_redis_port(request)
     listening = " ".join(ports.listening(request.bind))
     socket = ports.private_socket(running.folder(), port) if request.password else ""
-    setup = redis_conf.ServerSetup(str(folder.path), listening, port, request.password, socket,
+    setup = redis_conf.ServerSetup(folder=str(folder.path), bind=listening, port=port, password=request.password, socket=socket,
         archived=request.archive is not None,
     )  # fmt: skip
     conf = redis_conf.redis_conf(request.spec, setup)
     folder.write_conf(conf + databases.setting(folder))
-    return ports.ProbeAddress(ports.LOOPBACK, port, folder.conf, request.password, socket)
+    return ports.ProbeAddress(
+        host=ports.LOOPBACK, port=port, conf=folder.conf, password=request.password, socket=socket
+    )
 
 
 def require_command(request: UpRequest) -> None:

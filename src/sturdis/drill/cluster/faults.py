@@ -248,7 +248,12 @@ class MemoryFilled(ClusterFault):
         ref, secret = deployment.place.pod, deployment.spec.access.password_secret or ""
         self._step = deployment.journal.note(
             SetPodConfiguration(
-                deployment.cluster.name, ref.namespace, ref.name, secret, "maxmemory", limit
+                context=deployment.cluster.name,
+                namespace=ref.namespace,
+                pod=ref.name,
+                secret=secret,
+                name="maxmemory",
+                value=limit,
             )
         )
         self.counts["unmet"] += not self._memory.fill()

@@ -419,11 +419,11 @@ class PodLoad(AbstractContextManager["PodLoad"]):
             )
             self._process = stack.enter_context(process)
             follower = FollowedLog(
-                cluster,
-                pods.get_pod_ref(plan.writer),
-                CONTAINER,
-                f"{pod_folder}/{name}",
-                local_folder / name,
+                cluster=cluster,
+                pod=pods.get_pod_ref(plan.writer),
+                container=CONTAINER,
+                there=f"{pod_folder}/{name}",
+                here=local_folder / name,
             )
             self._log = stack.enter_context(follower)
             self._exit_stack = stack.pop_all()

@@ -177,21 +177,28 @@ class ClusterDrillTarget:
             node = self._get_server_node() if isinstance(options, NodeCrash) else None
             images = self._get_load_images() if run.scenario.load else {}
             pods = stack.enter_context(
-                LoadPods(self.cluster, self.spec, images, journal, run.name[:NAME], away_from=node)
+                LoadPods(
+                    cluster=self.cluster,
+                    spec=self.spec,
+                    images=images,
+                    journal=journal,
+                    name=run.name[:NAME],
+                    away_from=node,
+                )
             )
             clock = PodsClock()
             clock.ahead = pods.measure_clock_offset() if images else 0
             under_test = BrokenDeployment(
-                self.cluster, self.spec, self.place, address, self.hooks, journal, clock.now,
-                pods, run.prefix, self.declare_off,
+                cluster=self.cluster, spec=self.spec, place=self.place, address=address, hooks=self.hooks, journal=journal, now=clock.now,
+                pods=pods, prefix=run.prefix, declare_off=self.declare_off,
             )  # fmt: skip
             yield Stage(
-                run,
-                make_fault(under_test),
-                lambda: address,
-                log,
-                functools.partial(self._start_loads, run, pods, stack),
-                clock,
+                run=run,
+                fault=make_fault(under_test),
+                find_server=lambda: address,
+                log=log,
+                start_loads=functools.partial(self._start_loads, run, pods, stack),
+                clock=clock,
                 still_allowed=functools.partial(self.require_drill_labels, run.scenario),
             )
 

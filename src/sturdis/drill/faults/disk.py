@@ -119,8 +119,8 @@ class PowerCutFault(ShimFault):
         self.counts["lost_bytes"] += loss.lost
         self.counts["unsynced_bytes"] += loss.unsynced
         cut = PowerCut(
-            killed.at, number, synced, round(longest * 1000),
-            loss.lost, loss.unsynced, loss.jobs, loss.at_stake,
+            at=killed.at, round=number, synced_at=synced, longest_fsync=round(longest * 1000),
+            lost=loss.lost, unsynced=loss.unsynced, uuids=loss.jobs, at_stake=loss.at_stake,
         )  # fmt: skip
         return (killed, cut)
 

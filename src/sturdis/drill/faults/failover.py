@@ -85,7 +85,7 @@ class FailoverFault(RigFault):
             self._stop_all(pid)
         recent_jobs = tuple(self._jobs_added_since(killed_at - RECENT))
         self._pending_kill = Killed(
-            killed_at, number, pid, None, None, recent_jobs, answered_at=killed_at, most_lag=WINDOW
+            at=killed_at, round=number, pid=pid, delayed_fsyncs=None, fsync_pending=None, unwritten=recent_jobs, answered_at=killed_at, most_lag=WINDOW
         )  # fmt: skip
         return ()
 

@@ -216,7 +216,7 @@ class Producer:
 def _intents(order: JobOrder) -> tuple[Intent, ...]:
     """Return the `Intent` events to log before adding a job or flow."""
     timestamp, kind = now(), order.kind.value
-    first = Intent(timestamp, str(uuid4()), order.queue, kind, order.delay)
+    first = Intent(at=timestamp, uuid=str(uuid4()), queue=order.queue, kind=kind, delay=order.delay)
     if order.kind is not JobKind.FLOW:
         return (first,)
     children = (

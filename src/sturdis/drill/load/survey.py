@@ -70,7 +70,14 @@ def _jobs(link: Link, queue: Queue, ids: JobIds) -> Iterator[SurveyedJob]:
         data, reason, starts, stalls = ("" if field is None else text(field) for field in fields)
         if uuid := _uuid(data):
             state = state_by_id.get(job, JobState.ORPHAN)
-            yield SurveyedJob(uuid, text(job), state, reason, int(starts or 0), int(stalls or 0))
+            yield SurveyedJob(
+                uuid=uuid,
+                job_id=text(job),
+                state=state,
+                failed_reason=reason,
+                starts=int(starts or 0),
+                stalls=int(stalls or 0),
+            )
 
 
 def _uuid(data: str) -> str:

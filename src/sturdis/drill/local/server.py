@@ -183,7 +183,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
                 raise _not_served(f"it exited unexpectedly before kill {number}") from error
             sample = monitor.read_last_sample()
         return Killed(
-            killed_at, number, self.pid, sample.delayed, sample.pending,
+            at=killed_at, round=number, pid=self.pid, delayed_fsyncs=sample.delayed, fsync_pending=sample.pending,
             late_fsyncs=sample.late, fsyncs_seen_at=sample.at,
             answered_at=max(self._answered_at, sample.at or 0),
         )  # fmt: skip

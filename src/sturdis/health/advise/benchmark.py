@@ -56,7 +56,13 @@ def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
         folder = Path(name)
         try:
             with scratch.serving(server.path, folder, settings) as (temp_conn, address):
-                return _measure(temp_conn, address, folder, server, data_bytes)
+                return _measure(
+                    link=temp_conn,
+                    address=address,
+                    folder=folder,
+                    server=server,
+                    data_bytes=data_bytes,
+                )
         except (EndedError, OSError) as error:
             raise _not_measured(server, str(error)) from error
 

@@ -26,68 +26,72 @@ class Move(Struct, frozen=True):
 
 MOVES: Sequence[Move] = (
     Move(
-        "a larger server",
-        frozenset({"memory", "disk", "connections"}),
-        "More memory, more disk space or a faster core. Additional cores barely help.",
-        (
+        to="a larger server",
+        helps=frozenset({"memory", "disk", "connections"}),
+        gain="More memory, more disk space or a faster core. Additional cores barely help.",
+        jobs=(
             f"None if you move the jobs with `{sturdis()} migrate`. A restart or a plan change may "
             f"empty the server, so run `{sturdis()} queues export` first and `{sturdis()} queues "
             "restore` afterward."
         ),
-        "Increase memory.limit and storage.size in sturdis.yaml.",
+        work="Increase memory.limit and storage.size in sturdis.yaml.",
     ),
     Move(
-        "several servers that split the queues",
-        frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
-        "Each server adds a core and holds only part of the data.",
-        "None if you drain each queue before you move its workers and producers.",
-        (
+        to="several servers that split the queues",
+        helps=frozenset(
+            {"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}
+        ),
+        gain="Each server adds a core and holds only part of the data.",
+        jobs="None if you drain each queue before you move its workers and producers.",
+        work=(
             "Add another connection to your application. All queues of a flow must stay on one "
             "server."
         ),
     ),
     Move(
-        "Sentinel with two replicas",
-        frozenset({"restart"}),
-        (
+        to="Sentinel with two replicas",
+        helps=frozenset({"restart"}),
+        gain=(
             "A replica takes over within seconds, without reloading the data. Throughput does not "
             "increase."
         ),
-        (
+        jobs=(
             "A failover loses jobs that have not reached a replica yet, for example if replication "
             "stalled before the failure."
         ),
-        (
+        work=(
             f"Set `topology: sentinel` in sturdis.yaml and run `{sturdis()} apply`. This deploys "
             "three servers and three Sentinels. Clients keep the same address."
         ),
     ),
     Move(
-        "Valkey or Redis Cluster",
-        frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
-        "The same as several servers, but behind one address.",
-        (
+        to="Valkey or Redis Cluster",
+        helps=frozenset(
+            {"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}
+        ),
+        gain="The same as several servers, but behind one address.",
+        jobs=(
             "Each shard has the same risk as a Sentinel deployment. You must drain the queues to "
             "migrate."
         ),
-        (
+        work=(
             "Run six servers, and add a hash tag such as {mails} to each queue name. All "
             "queues of a "
             "flow must share one tag."
         ),
     ),
     Move(
-        "Dragonfly",
-        frozenset({"fork"}),
-        (
+        to="Dragonfly",
+        helps=frozenset({"fork"}),
+        gain=(
             "No pauses are caused by forking. On 2 cores, Dragonfly processed 0.6 to 1.4 times "
             "as many jobs as Redis 7, not 25 times as many. It was not measured on more cores."
         ),
-        (
+        jobs=(
             "A crash loses all jobs added since the last snapshot. Snapshots are at least a minute "
             "apart."
         ),
-        (
+        work=(
             f"Deploy it with its operator (`{sturdis()} render --as dragonfly`). Use a "
             "single thread, "
             "or add a hash tag to each queue name."
@@ -106,15 +110,15 @@ class Verdict(Struct, frozen=True):
 
 
 MORE_MASTERS = Move(
-    "more masters",
-    frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
-    (
+    to="more masters",
+    helps=frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
+    gain=(
         "Each master adds a core and holds only part of the data. A single queue always "
         "stays on one "
         "master."
     ),
-    "None, but a queue's scripts are rejected while its hash slot is moving.",
-    "Add a node, and move the hash slots of busy queues to it.",
+    jobs="None, but a queue's scripts are rejected while its hash slot is moving.",
+    work="Add a node, and move the hash slots of busy queues to it.",
 )
 """The option for scaling out a Redis Cluster."""
 

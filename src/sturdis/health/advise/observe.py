@@ -69,7 +69,13 @@ def observe(address: Address, pause: Callable[[], object]) -> Observed:
             why="a different server process is now answering at this address",
             do="run the command again when the server is stable",
         )
-    return Observed(first, last, data_bytes, search.coverage.is_complete, search.coverage)
+    return Observed(
+        first=first,
+        last=last,
+        data_bytes=data_bytes,
+        complete=search.coverage.is_complete,
+        coverage=search.coverage,
+    )
 
 
 def _statistics(conn: Link) -> Mapping[str, str]:

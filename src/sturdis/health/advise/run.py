@@ -96,7 +96,14 @@ def advise(
     is_replica = any(node.last.info.get("role") == "slave" for node in observations.values())
     verdict = moves.judge(headroom, load, is_replica=is_replica, coverage=coverage)
     return Advice(
-        connected_server.name, load, headroom, merged_tips, verdict, complete, benchmark, coverage
+        target=connected_server.name,
+        load=load,
+        rooms=headroom,
+        tips=merged_tips,
+        verdict=verdict,
+        complete=complete,
+        benchmark=benchmark,
+        coverage=coverage,
     )
 
 

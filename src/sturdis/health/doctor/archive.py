@@ -212,13 +212,13 @@ def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
         descriptions.append(f"and {units.counted(len(older), 'earlier loss', 'earlier losses')}")
     tracked_losses = tuple(map(_tracked, newest_first))
     return Diagnosis(
-        "archive",
-        Severity.SERIOUS,
-        "the server has lost data that the backup holds",
-        "\n".join(descriptions),
-        "The backup keeps the lost jobs until you restore them or acknowledge the loss. "
+        id="archive",
+        severity=Severity.SERIOUS,
+        what="the server has lost data that the backup holds",
+        seen="\n".join(descriptions),
+        why="The backup keeps the lost jobs until you restore them or acknowledge the loss. "
         f"{units.capitalized(BEFORE_A_RESTART)}.",
-        "\n".join(fix),
+        do="\n".join(fix),
         now=True,
         subjects=tuple(loss.subject for loss in tracked_losses),
         losses=tracked_losses,
@@ -241,18 +241,22 @@ def _tracked(loss: Loss) -> BackedUpLoss:
     if loss.kind in ("flush", "restart", "rollback"):
         queue_names.append("")
     return BackedUpLoss(
-        f"the loss at {loss.id}", loss.time_ms / 1000, tuple(queue_names), loss.kind, loss.jobs
+        subject=f"the loss at {loss.id}",
+        at=loss.time_ms / 1000,
+        places=tuple(queue_names),
+        kind=loss.kind,
+        jobs=loss.jobs,
     )
 
 
 def _not_current(faults: Sequence[Fault], advice: Advice) -> Diagnosis:
     return Diagnosis(
-        "archive",
-        Severity.SERIOUS,
-        "the backup is not current, or not restorable",
-        "\n".join(fault.message for fault in faults),
-        "If the server's data were lost now, a restore would not bring all of it back.",
-        f"read the log of the backup process, then check the backup:\n  {advice.build_archive_command('status')}",
+        id="archive",
+        severity=Severity.SERIOUS,
+        what="the backup is not current, or not restorable",
+        seen="\n".join(fault.message for fault in faults),
+        why="If the server's data were lost now, a restore would not bring all of it back.",
+        do=f"read the log of the backup process, then check the backup:\n  {advice.build_archive_command('status')}",
         faults=tuple(fault.code for fault in faults),
     )
 

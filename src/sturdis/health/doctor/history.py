@@ -197,13 +197,25 @@ class History(Struct, frozen=True):
         names = {event.job: event.name for event in self.filter_events("added")}
         names |= {job.id: job.name for job in self.failed}
         failures = {
-            job.id: FailedJob(job.id, job.finished or 0, job.error, job.name, job.signature)
+            job.id: FailedJob(
+                job=job.id,
+                age=job.finished or 0,
+                error=job.error,
+                name=job.name,
+                signature=job.signature,
+            )
             for job in self.failed
         }
         for event in self.events:
             if event.kind == "failed":
                 name = names.get(event.job, "")
-                failure = FailedJob(event.job, event.age, event.detail, name, event.signature)
+                failure = FailedJob(
+                    job=event.job,
+                    age=event.age,
+                    error=event.detail,
+                    name=name,
+                    signature=event.signature,
+                )
                 failures[event.job] = failure
             elif event.kind in ("waiting", "completed", "removed"):
                 failures.pop(event.job, None)

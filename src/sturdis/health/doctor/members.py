@@ -34,12 +34,12 @@ def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> D
     """Add findings on stopped members and deleted AOFs, and notes on AOFs kept before a resync."""
     stopped = [
         Diagnosis(
-            "member.stopped",
-            Severity.SERIOUS,
-            f"{name} is not running",
-            f"no process is using {group / name}",
-            "The other members are still running, but one more failure takes the deployment down.",
-            "fix the error that the local server printed. It restarts the member automatically",
+            id="member.stopped",
+            severity=Severity.SERIOUS,
+            what=f"{name} is not running",
+            seen=f"no process is using {group / name}",
+            why="The other members are still running, but one more failure takes the deployment down.",
+            do="fix the error that the local server printed. It restarts the member automatically",
         )
         for name in members.stopped(group)
     ]
@@ -57,12 +57,12 @@ def _without_files(group: Path) -> Iterator[Diagnosis]:
                 "cli", "--target", f"redis://127.0.0.1:{port}", "bgrewriteaof"
             )
             yield Diagnosis(
-                "member.unsaved",
-                Severity.SERIOUS,
-                f"{name} is running, but its append-only file was deleted",
-                f"{deleted_path} is missing",
-                "This server's data exists only in memory, and is lost when the server stops.",
-                f"do not stop the server. Rewrite its append-only file from memory:\n  {rewrite_command}",
+                id="member.unsaved",
+                severity=Severity.SERIOUS,
+                what=f"{name} is running, but its append-only file was deleted",
+                seen=f"{deleted_path} is missing",
+                why="This server's data exists only in memory, and is lost when the server stops.",
+                do=f"do not stop the server. Rewrite its append-only file from memory:\n  {rewrite_command}",
             )
 
 
@@ -74,30 +74,30 @@ def _of_stopped(group: Path, contents: Sequence[Holding]) -> Iterator[Diagnosis]
     evidence = members.describe(contents)
     if election.elect(contents, None) is None:
         yield Diagnosis(
-            "member.undecided",
-            Severity.CRITICAL,
-            "cannot determine which server has the newest data",
-            evidence,
-            (
+            id="member.undecided",
+            severity=Severity.CRITICAL,
+            what="cannot determine which server has the newest data",
+            seen=evidence,
+            why=(
                 "A server whose files are damaged or unreadable may have had newer data than the "
                 "others."
             ),
-            members.undecided(group, contents).do,
+            do=members.undecided(group, contents).do,
         )
         return
     yield from _lacking(group, contents, evidence)
     for name, member_data in zip(members.SERVERS, contents, strict=True):
         if member_data.state == "damaged":
             yield Diagnosis(
-                "member.damaged",
-                Severity.SERIOUS,
-                f"the files of {name} are damaged",
-                evidence,
-                (
+                id="member.damaged",
+                severity=Severity.SERIOUS,
+                what=f"the files of {name} are damaged",
+                seen=evidence,
+                why=(
                     "You do not need to repair them. Another server becomes the master, and the "
                     "damaged files are kept."
                 ),
-                data_folder.group_start(group),
+                do=data_folder.group_start(group),
             )
 
 
@@ -106,12 +106,12 @@ def _lacking(group: Path, contents: Sequence[Holding], evidence: str) -> Iterato
     start = data_folder.group_start(group)
     for number in election.foreign(contents):
         yield Diagnosis(
-            "member.foreign",
-            Severity.SERIOUS,
-            f"{members.SERVERS[number]} has data from a different deployment",
-            evidence,
-            "One of the other two servers becomes the master. This server's files are kept.",
-            start,
+            id="member.foreign",
+            severity=Severity.SERIOUS,
+            what=f"{members.SERVERS[number]} has data from a different deployment",
+            seen=evidence,
+            why="One of the other two servers becomes the master. This server's files are kept.",
+            do=start,
         )
     empty = [
         name
@@ -120,15 +120,15 @@ def _lacking(group: Path, contents: Sequence[Holding], evidence: str) -> Iterato
     ]
     if 0 < len(empty) < len(contents):
         yield Diagnosis(
-            "member.empty",
-            Severity.SERIOUS,
-            f"there is no data in {' and '.join(empty)}",
-            evidence,
-            (
+            id="member.empty",
+            severity=Severity.SERIOUS,
+            what=f"there is no data in {' and '.join(empty)}",
+            seen=evidence,
+            why=(
                 "At the next start, the remaining data is copied to the empty servers. Any newer "
                 "writes that were only in the missing files are then lost."
             ),
-            f"if the files were moved or are not mounted, put them back first\nThen {start}",
+            do=f"if the files were moved or are not mounted, put them back first\nThen {start}",
         )
 
 

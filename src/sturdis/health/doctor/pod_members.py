@@ -82,7 +82,14 @@ def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Comm
         f"  {commands.sturdis('doctor', '--promote', best)}"
     )
     what, evidence = "no server is the master", _describe(pods)
-    finding = Diagnosis("member.undecided", Severity.CRITICAL, what, evidence, why, advice)
+    finding = Diagnosis(
+        id="member.undecided",
+        severity=Severity.CRITICAL,
+        what=what,
+        seen=evidence,
+        why=why,
+        do=advice,
+    )
     return found.with_findings(finding, notes=copies)
 
 

@@ -227,7 +227,9 @@ def doctor(
     queue_rules = (expect,) if isinstance(expect, str) else tuple(expect)
     expectations.parse(queue_rules)
     routine = routine or Routine(repeats=False)
-    result = accept(_diagnose(target, spec, data, store, queue_rules, routine=routine), rules)
+    result = accept(
+        _diagnose(target, spec, data, store=store, expect=queue_rules, routine=routine), rules
+    )
     explain.log_result(result)
     return result
 
@@ -260,7 +262,11 @@ def _diagnose(
             if isinstance(deployment.server, ServerFacts):
                 state = deployment.state
                 diagnoses = with_deployed_archive(
-                    diagnoses, cluster, resolved_spec, state.archiver, state.stateful_set
+                    found=diagnoses,
+                    cluster=cluster,
+                    spec=resolved_spec,
+                    archiver=state.archiver,
+                    stateful_set=state.stateful_set,
                 )
             return accept(
                 _with_pods(diagnoses, cluster, resolved_spec), ignoring.parse(resolved_spec.ignore)
@@ -274,7 +280,13 @@ def _diagnose(
         expect = (*spec.expect, *expect)
     try:
         return accept(
-            _examine(enter(resolved_target), effective_spec, store, expect, routine),
+            _examine(
+                server=enter(resolved_target),
+                spec=effective_spec,
+                store=store,
+                expect=expect,
+                routine=routine,
+            ),
             local_ignore_rules,
         )
     except NearlyFullError as error:
@@ -450,7 +462,13 @@ def switch_on(
     backup_paths = tuple(path for result in results for path in result.kept)
     seconds = sum(result.seconds for result in results)
     verify = server.commands.sturdis("verify")
-    return SwitchedOn(results[0].facts, backup_paths, seconds, verify, tuple(results))
+    return SwitchedOn(
+        facts=results[0].facts,
+        kept=backup_paths,
+        seconds=seconds,
+        next=verify,
+        nodes=tuple(results),
+    )
 
 
 def free_memory(

@@ -354,7 +354,7 @@ class RedisTarget:
             if sentinels.is_sentinel(info):
                 raise redis_client.sentinel(self._address, self._commands)
             # Do this right after INFO, because the process is identified by its uptime.
-            host = _machine(connection, info, config, changes, cache)
+            host = _machine(connection, info, config, changes=changes, cache=cache)
             # Sample before this run writes any test keys.
             keys = read_keys(connection, self._search_seconds, self._queue_cache)
             fields = {} if isinstance(info, Unseen) else info

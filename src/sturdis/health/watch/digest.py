@@ -95,12 +95,12 @@ class Digest(Struct):
             if outcomes.retried:
                 counts += f". Retried since: {outcomes.retried:,}"
             entry = Diagnosis(
-                "jobs.failed",
-                Severity.MINOR,
-                "jobs failed after all attempts",
-                f"{outcomes.queue}: {counts}",
-                "A job that fails again after a manual retry is counted twice.",
-                f"list the errors:\n  {queue_task(commands, 'show', outcomes.queue)}",
+                id="jobs.failed",
+                severity=Severity.MINOR,
+                what="jobs failed after all attempts",
+                seen=f"{outcomes.queue}: {counts}",
+                why="A job that fails again after a manual retry is counted twice.",
+                do=f"list the errors:\n  {queue_task(commands, 'show', outcomes.queue)}",
                 since=self.since,
             )
             entries.append(entry.with_queue(outcomes.queue))

@@ -357,7 +357,12 @@ class Watcher(AbstractContextManager["Watcher"]):
         tracked = state.findings.items()
         active_findings = {key: old for key, old in tracked if not self._is_ignored(old.finding)}
         state.findings, updates = tracking.advance(
-            active_findings, round_, current, self._settings.repeat, emptied, commands=commands
+            tracked=active_findings,
+            round_=round_,
+            findings=current,
+            repeat_seconds=self._settings.repeat,
+            emptied=emptied,
+            commands=commands,
         )
         window = SAME_LOSS_ROUNDS * max(self._interval, round_.at - round_.began)
         for update in updates:
@@ -482,7 +487,14 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
     )
     unconfirmed = resolved_target if resolved_target.address.lone_user else None
     return Target(
-        request, name, resolved_target.commands, spec, archive, key_files, is_billed, unconfirmed
+        request=request,
+        name=name,
+        commands=resolved_target.commands,
+        spec=spec,
+        archive=archive,
+        key_files=key_files,
+        is_billed=is_billed,
+        unconfirmed=unconfirmed,
     )
 
 
@@ -495,12 +507,12 @@ def send_test(settings: Settings, target: str) -> dict[str, str]:
         UsageError: `usage`: a URL is invalid.
     """
     finding = Diagnosis(
-        "test",
-        Severity.MINOR,
-        "alerts from Sturdis will arrive here",
-        "this notification was sent with the --test option",
-        "No server was checked.",
-        "",
+        id="test",
+        severity=Severity.MINOR,
+        what="alerts from Sturdis will arrive here",
+        seen="this notification was sent with the --test option",
+        why="No server was checked.",
+        do="",
     )
     message = settings.deployment.build_message(target, [Notice("test", time.time(), finding)])
     destinations, heartbeat = settings.create_destinations(), settings.create_heartbeat_webhook()

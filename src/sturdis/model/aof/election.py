@@ -70,7 +70,9 @@ def parse_holding(line: str) -> Holding:
             with suppress(ValueError):
                 term, sequence, after, exact, written = map(int, numbers)
                 stamp = Stamp(term, sequence, history) if sequence else None
-                return Holding(state, stamp, after, bool(exact), written)
+                return Holding(
+                    state=state, stamp=stamp, after=after, is_exact=bool(exact), written=written
+                )
     return Holding("unseen", problem=f"unexpected output from the check script: {line!r}")
 
 

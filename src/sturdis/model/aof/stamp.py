@@ -63,7 +63,13 @@ def parse(text: bytes) -> Stamp | None:
     match = _LINE.search(text)
     if match is None:
         return None
-    return Stamp(int(match[1]), int(match[2]), match[3].decode(), match[4].decode(), int(match[5]))
+    return Stamp(
+        term=int(match[1]),
+        sequence=int(match[2]),
+        history=match[3].decode(),
+        parent=match[4].decode(),
+        branch=int(match[5]),
+    )
 
 
 def advance(last: Stamp | None, replication_id: str, now: int) -> Stamp:
@@ -74,4 +80,10 @@ def advance(last: Stamp | None, replication_id: str, now: int) -> Stamp:
         return Stamp(now, 1, history)
     if last.history == history:
         return structs.replace(last, sequence=last.sequence + 1)
-    return Stamp(max(now, last.term + 1), last.sequence + 1, history, last.history, last.sequence)
+    return Stamp(
+        term=max(now, last.term + 1),
+        sequence=last.sequence + 1,
+        history=history,
+        parent=last.history,
+        branch=last.sequence,
+    )

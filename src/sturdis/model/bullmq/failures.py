@@ -37,7 +37,13 @@ class FailedJob(NamedTuple):
 
 def failed_job(job: str, age: float, error: str, name: str = "") -> FailedJob:
     """Return a failed job that keeps only the headline and the signature of its error."""
-    return FailedJob(job, age, error_line(error, MAX_SIGNATURE), name, signature_id(error))
+    return FailedJob(
+        job=job,
+        age=age,
+        error=error_line(error, MAX_SIGNATURE),
+        name=name,
+        signature=signature_id(error),
+    )
 
 
 class FailureGroup(Struct, frozen=True):

@@ -50,9 +50,9 @@ _SENTINELS = "after a brief Sentinel outage, workers may stop fetching jobs perm
 
 DEFECTS: Sequence[Defect] = (
     Defect(
-        (6, 0, 7), (6, 3, 3), "6.3.3",
-        "after a Redis outage of more than 6s, workers stop fetching jobs permanently",
-        "bullmq#4585",
+        first=(6, 0, 7), fixed=(6, 3, 3), better="6.3.3",
+        what="after a Redis outage of more than 6s, workers stop fetching jobs permanently",
+        reference="bullmq#4585",
     ),
     Defect((6, 0, 0), (6, 0, 7), "6.3.3", _RESET, "bullmq#4479"),
     Defect((5, 81, 3), (5, 81, 5), "5.81.5", _RESET, "bullmq#4479"),
@@ -67,7 +67,14 @@ _Row = tuple[Symptom, Version, Version, str, str]
 def _table(*rows: _Row) -> tuple[Defect, ...]:
     newest = {row[0]: row[2] for row in sorted(rows, key=lambda row: row[2])}
     return tuple(
-        Defect(first, fixed, ".".join(map(str, newest[symptom])), what, reference, symptom=symptom)
+        Defect(
+            first=first,
+            fixed=fixed,
+            better=".".join(map(str, newest[symptom])),
+            what=what,
+            reference=reference,
+            symptom=symptom,
+        )
         for symptom, first, fixed, reference, what in rows
     )
 

@@ -186,7 +186,13 @@ def _verify_records(data: Data, format_: servers.Format) -> Verdict:
         return Verdict(format_, checksum, presumed_end, unchecked=unchecked)
     if not layouts.has_checksum(format_) or not any(data[end - CHECKSUM_BYTES : end]):
         return Verdict(format_, Checksum.ABSENT, end)
-    return Verdict(format_, Checksum.WRONG, end, "" if unchecked else _MISMATCH, unchecked)
+    return Verdict(
+        format=format_,
+        checksum=Checksum.WRONG,
+        end=end,
+        problem="" if unchecked else _MISMATCH,
+        unchecked=unchecked,
+    )
 
 
 def find_newer(data: Data, verdict: Verdict) -> str:

@@ -137,7 +137,14 @@ class Database:
         for index, run in enumerate(self._runs):
             if run.keys:
                 certain = first_doubtful is None or index < first_doubtful
-                yield Run(self.number, certain, run.start, run.end, run.keys, run.expiring)
+                yield Run(
+                    database=self.number,
+                    certain=certain,
+                    start=run.start,
+                    end=run.end,
+                    keys=run.keys,
+                    expiring=run.expiring,
+                )
 
     def _find_first_uncertain_run(self, following: int | None) -> int | None:
         if self.is_out_of_order:

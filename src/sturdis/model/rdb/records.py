@@ -125,11 +125,30 @@ class Reader:
             if (skip := self._values.get(kind)) is not None:
                 key, value = string(data, offset)
                 end = skip(data, value, strings)
-                record = Record(kind, start, end, key, expires, value, strings)
+                record = Record(
+                    kind=kind,
+                    start=start,
+                    end=end,
+                    key=key,
+                    expires=expires,
+                    value=value,
+                    strings=strings,
+                )
             elif self._has_templates and kind in templates.TYPES:
                 key, value = string(data, offset)
-                fields, end = templates.skip_hash(data, kind, value, strings, self._templates)
-                record = Record(kind, start, end, key, expires, value, strings, fields=fields)
+                fields, end = templates.skip_hash(
+                    data, kind, at=value, strings=strings, templates=self._templates
+                )
+                record = Record(
+                    kind=kind,
+                    start=start,
+                    end=end,
+                    key=key,
+                    expires=expires,
+                    value=value,
+                    strings=strings,
+                    fields=fields,
+                )
             else:
                 record = self._read_opcode(start, kind, offset)
         except IndexError:

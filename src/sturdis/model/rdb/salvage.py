@@ -111,7 +111,9 @@ def placed(data: Data, found: Salvage, evidence: Evidence) -> Salvage:
         written[database] = chain(written.get(database, ()), names)
     evidence = replace(evidence, written=written)
 
-    inferred, unplaced = placement.place(data, certain, found.doubtful, found.announced, evidence)
+    inferred, unplaced = placement.place(
+        data, certain, stretches=found.doubtful, announced=found.announced, evidence=evidence
+    )
     runs = sorted((*certain, *inferred), key=lambda run: run.start)
     return replace(found, runs=tuple(runs), unplaced=tuple(unplaced))
 
@@ -131,7 +133,15 @@ class _Sorter:
         runs, duplicates = drop_duplicates(data, runs)
         runs, suspects = databases.without(data, runs, self._suspects)
         for run in fields:  # without a name, since it may not be a key
-            self.losses.append(Loss(run.start, run.end, run.database, (), "it may be a hash field"))
+            self.losses.append(
+                Loss(
+                    start=run.start,
+                    end=run.end,
+                    database=run.database,
+                    keys=(),
+                    why="it may be a hash field",
+                )
+            )
         self.losses += (_loss(data, run, "its keys occur twice in the file") for run in duplicates)
         self.losses += (_loss(data, run, "its text contains binary data") for run in suspects)
         return tuple(runs)
@@ -143,7 +153,7 @@ _NAMED = 100
 
 def _loss(data: Data, run: Run, why: str) -> Loss:
     names = tuple(record.key for record in islice(keys(data, run), _NAMED) if record.key)
-    return Loss(run.start, run.end, run.database, names, why)
+    return Loss(start=run.start, end=run.end, database=run.database, keys=names, why=why)
 
 
 _MOST_SUSPECTS = 10_000
@@ -181,7 +191,15 @@ class _Parts:
         self.end = item.end
         database = self._databases[-1]
         if isinstance(item, Gap):
-            self.losses.append(Loss(item.start, item.end, database.number, item.keys, item.why))
+            self.losses.append(
+                Loss(
+                    start=item.start,
+                    end=item.end,
+                    database=database.number,
+                    keys=item.keys,
+                    why=item.why,
+                )
+            )
             if database.announced and not database.keys:
                 self.lost_first_keys.setdefault(database.number, item.keys)
             database.add_gap(item.end - item.start)

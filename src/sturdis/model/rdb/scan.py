@@ -143,7 +143,7 @@ def _find_gap(reader: Reader, recent: list[Record], error: RecordError) -> Gap:
     follows_intact = not recent[-1].suspect if recent else reader.format is not None
     first = (error,) if isinstance(error, UnknownTypeError) and follows_intact else ()
     unknown = (*first, *islice(_unknown_records(reader, error.start + 1, end), 1))
-    return Gap(start, end, keys, error.why, unknown)
+    return Gap(start=start, end=end, keys=keys, why=error.why, unknown=unknown)
 
 
 def _readable(keys: list[bytes | None]) -> tuple[bytes, ...]:

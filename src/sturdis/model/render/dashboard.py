@@ -205,7 +205,9 @@ def _queues(spec: Spec) -> Iterator[Panel]:
 
     def queue_panel(title: str, kind: str, alert: str, cause: str) -> Panel:
         query = ("{{queue}}", monitoring.needing_attention(spec, kind))
-        return Panel(title, "short", (query,), alert, cause, QUEUE)
+        return Panel(
+            title=title, unit="short", queries=(query,), alert=alert, cause=cause, queue=QUEUE
+        )
 
     yield queue_panel("Waiting jobs", "waiting", "RedisQueueBehind", "CPU")
     yield queue_panel("Jobs that nobody takes", "untaken", "RedisQueueNotServed", "Connections")
@@ -216,7 +218,14 @@ def _queues(spec: Spec) -> Iterator[Panel]:
     if spec.monitoring.queues:
         waiting_query = ("{{queue}}", monitoring.waiting_jobs(spec))
         title, queue = "Waiting jobs of named queues", f"bull%3A{QUEUE}"
-        yield Panel(title, "short", (waiting_query,), "RedisQueueDepthHigh", "CPU", queue)
+        yield Panel(
+            title=title,
+            unit="short",
+            queries=(waiting_query,),
+            alert="RedisQueueDepthHigh",
+            cause="CPU",
+            queue=queue,
+        )
 
 
 def _archive(spec: Spec) -> Iterator[Panel]:

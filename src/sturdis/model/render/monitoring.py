@@ -163,12 +163,12 @@ def _single_availability(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     up, loading = (metric(spec, f"redis_{item}") for item in ("up", "loading_dump_file"))
     yield Alert(
         # Drop `instance` so the alert keeps firing when an unresponsive pod is deleted.
-        "RedisDown",
-        f"max by (namespace, job) ({up} == 0 or {loading} == 1) or absent({up})",
-        5,
-        "critical",
-        f"{deployment_name} is down, or its exporter is",
-        "For 5 minutes the server has not answered, or has been loading its data. No jobs are "
+        name="RedisDown",
+        expr=f"max by (namespace, job) ({up} == 0 or {loading} == 1) or absent({up})",
+        minutes=5,
+        severity="critical",
+        summary=f"{deployment_name} is down, or its exporter is",
+        description="For 5 minutes the server has not answered, or has been loading its data. No jobs are "
         "added or processed, unless only the exporter is down.",
     )
 
@@ -177,32 +177,32 @@ def _sentinel_availability(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     """Yield the alerts for a missing master, a missing replica, and a quorum on one node."""
     master = metric(spec, "redis_instance_info", 'role="master"')
     yield Alert(
-        "RedisDown",
-        f"max by (namespace, job) (absent({master}))",
-        1,
-        "critical",
-        f"{deployment_name} has no master",
-        "For a minute no server has been master, and the sentinels have not promoted one. No jobs "
+        name="RedisDown",
+        expr=f"max by (namespace, job) (absent({master}))",
+        minutes=1,
+        severity="critical",
+        summary=f"{deployment_name} has no master",
+        description="For a minute no server has been master, and the sentinels have not promoted one. No jobs "
         "are added or processed, unless only the exporters are down.",
     )
     replicas, expected_replicas = metric(spec, "redis_connected_slaves"), metadata.SERVERS - 1
     yield Alert(
-        "RedisReplicaMissing",
-        f"max by (namespace, job) ({replicas}) < {expected_replicas}",
-        10,
-        "warning",
-        f"{deployment_name} lacks a replica",
-        f"Replicas: {{{{ $value }}}} of {expected_replicas}. Without any, the master refuses new jobs, and "
+        name="RedisReplicaMissing",
+        expr=f"max by (namespace, job) ({replicas}) < {expected_replicas}",
+        minutes=10,
+        severity="warning",
+        summary=f"{deployment_name} lacks a replica",
+        description=f"Replicas: {{{{ $value }}}} of {expected_replicas}. Without any, the master refuses new jobs, and "
         "nobody replaces it when it fails.",
     )
     up_with_node = metric(spec, "redis_up", 'node!=""')
     yield Alert(
-        "RedisQuorumOnOneNode",
-        f"count by (namespace, job, node) ({up_with_node}) >= {QUORUM}",
-        30,
-        "warning",
-        f"most servers of {deployment_name} run on one node",
-        "Servers and sentinels on {{ $labels.node }}: {{ $value }} of "
+        name="RedisQuorumOnOneNode",
+        expr=f"count by (namespace, job, node) ({up_with_node}) >= {QUORUM}",
+        minutes=30,
+        severity="warning",
+        summary=f"most servers of {deployment_name} run on one node",
+        description="Servers and sentinels on {{ $labels.node }}: {{ $value }} of "
         f"{metadata.SERVERS}. If that node is lost, no server accepts writes.",
     )
 
@@ -211,12 +211,12 @@ def _restart_loop(spec: Spec, deployment_name: str) -> Alert:
     runs = f"last_over_time({metric(spec, 'redis_instance_info')}[{RESTART_WINDOW}])"
     labels = "namespace, job, instance" if metadata.is_replicated(spec) else "namespace, job"
     return Alert(
-        "RedisRestartLoop",
-        f"count by ({labels}) (count by ({labels}, run_id) ({runs})) > {RESTARTS + 1}",
-        0,
-        "critical",
-        f"{deployment_name} keeps restarting",
-        f"Runs of the server within {RESTART_WINDOW}: {{{{ $value }}}}. "
+        name="RedisRestartLoop",
+        expr=f"count by ({labels}) (count by ({labels}, run_id) ({runs})) > {RESTARTS + 1}",
+        minutes=0,
+        severity="critical",
+        summary=f"{deployment_name} keeps restarting",
+        description=f"Runs of the server within {RESTART_WINDOW}: {{{{ $value }}}}. "
         "The cause will not go away by itself.",
     )
 
@@ -224,58 +224,58 @@ def _restart_loop(spec: Spec, deployment_name: str) -> Alert:
 def _connections(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     threshold = spec.monitoring.thresholds.connections
     yield Alert(
-        "RedisConnectionsHigh",
-        f"{metric(spec, 'redis_connected_clients')} > {threshold}",
-        5,
-        "warning",
-        f"{deployment_name} has more than {threshold} connections",
-        "Connections: {{ $value }}. A queue opens one and a worker two; a number that keeps "
+        name="RedisConnectionsHigh",
+        expr=f"{metric(spec, 'redis_connected_clients')} > {threshold}",
+        minutes=5,
+        severity="warning",
+        summary=f"{deployment_name} has more than {threshold} connections",
+        description="Connections: {{ $value }}. A queue opens one and a worker two; a number that keeps "
         "growing is a leak.",
     )
     yield Alert(
-        "RedisConnectionsRejected",
-        _rises(metric(spec, "redis_rejected_connections_total")),
-        0,
-        "warning",
-        f"{deployment_name} rejects connections",
-        "Connections rejected because of maxclients: about {{ $value | humanize }} within "
+        name="RedisConnectionsRejected",
+        expr=_rises(metric(spec, "redis_rejected_connections_total")),
+        minutes=0,
+        severity="warning",
+        summary=f"{deployment_name} rejects connections",
+        description="Connections rejected because of maxclients: about {{ $value | humanize }} within "
         f"{WINDOW}. Rejected workers process no jobs.",
     )
 
 
 def _append_only_file(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
-        "RedisAofDisabled",
-        f"{metric(spec, 'redis_aof_enabled')} == 0",
-        1,
-        "critical",
-        f"the append-only file of {deployment_name} is off",
-        "Somebody switched appendonly off: a restart loses every write since.",
+        name="RedisAofDisabled",
+        expr=f"{metric(spec, 'redis_aof_enabled')} == 0",
+        minutes=1,
+        severity="critical",
+        summary=f"the append-only file of {deployment_name} is off",
+        description="Somebody switched appendonly off: a restart loses every write since.",
     )
     yield Alert(
-        "RedisAofWriteFailing",
-        f"{metric(spec, 'redis_aof_last_write_status')} == 0",
-        1,
-        "critical",
-        f"{deployment_name} cannot write its append-only file and refuses writes (MISCONF)",
-        "The last write or fsync failed. The only complete copy of the data is in the server's "
+        name="RedisAofWriteFailing",
+        expr=f"{metric(spec, 'redis_aof_last_write_status')} == 0",
+        minutes=1,
+        severity="critical",
+        summary=f"{deployment_name} cannot write its append-only file and refuses writes (MISCONF)",
+        description="The last write or fsync failed. The only complete copy of the data is in the server's "
         "memory: do not restart it until the runbook says so.",
     )
     yield Alert(
-        "RedisAofRewriteFailing",
-        f"{metric(spec, 'redis_aof_last_bgrewrite_status')} == 0",
-        5,
-        "warning",
-        f"{deployment_name} cannot rewrite its append-only file",
-        "The last rewrite failed. The file grows until one succeeds or the volume is full.",
+        name="RedisAofRewriteFailing",
+        expr=f"{metric(spec, 'redis_aof_last_bgrewrite_status')} == 0",
+        minutes=5,
+        severity="warning",
+        summary=f"{deployment_name} cannot rewrite its append-only file",
+        description="The last rewrite failed. The file grows until one succeeds or the volume is full.",
     )
     yield Alert(
-        "RedisAofFsyncDelayed",
-        _rises(metric(spec, "redis_aof_delayed_fsync")),
-        0,
-        "warning",
-        f"{deployment_name} is waiting for its disk",
-        "Writes delayed by an fsync of more than 2 s: about {{ $value | humanize }} within "
+        name="RedisAofFsyncDelayed",
+        expr=_rises(metric(spec, "redis_aof_delayed_fsync")),
+        minutes=0,
+        severity="warning",
+        summary=f"{deployment_name} is waiting for its disk",
+        description="Writes delayed by an fsync of more than 2 s: about {{ $value | humanize }} within "
         f"{WINDOW}. A crash at such a moment loses up to 2 s, or the longest fsync plus 1 s.",
     )
 
@@ -285,30 +285,30 @@ def _memory(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     percent = spec.monitoring.thresholds.memory_percent
     yield Alert(
         # Division by a limit of 0 is +Inf, which is above any threshold.
-        "RedisMemoryHigh",
-        f"{used} / ({limit} > 0) > {percent / 100}",
-        5,
-        "warning",
-        f"{deployment_name} uses more than {percent} % of maxmemory",
-        "Used: {{ $value | humanizePercentage }} of maxmemory, which is "
+        name="RedisMemoryHigh",
+        expr=f"{used} / ({limit} > 0) > {percent / 100}",
+        minutes=5,
+        severity="warning",
+        summary=f"{deployment_name} uses more than {percent} % of maxmemory",
+        description="Used: {{ $value | humanizePercentage }} of maxmemory, which is "
         f"{units.rounded_quantity(specs.maxmemory(spec))} in the spec. At 100 % every new job is "
         "refused.",
     )
     yield Alert(
-        "RedisMaxmemoryUnset",
-        f"{limit} == 0",
-        5,
-        "warning",
-        f"{deployment_name} has no maxmemory",
-        "The server can grow until it reaches the memory limit, where the kernel kills it.",
+        name="RedisMaxmemoryUnset",
+        expr=f"{limit} == 0",
+        minutes=5,
+        severity="warning",
+        summary=f"{deployment_name} has no maxmemory",
+        description="The server can grow until it reaches the memory limit, where the kernel kills it.",
     )
     yield Alert(
-        "RedisKeysEvicted",
-        _rises(metric(spec, "redis_evicted_keys_total")),
-        0,
-        "critical",
-        f"{deployment_name} deletes keys to stay below maxmemory",
-        "Keys evicted: about {{ $value | humanize }} within "
+        name="RedisKeysEvicted",
+        expr=_rises(metric(spec, "redis_evicted_keys_total")),
+        minutes=0,
+        severity="critical",
+        summary=f"{deployment_name} deletes keys to stay below maxmemory",
+        description="Keys evicted: about {{ $value | humanize }} within "
         f"{WINDOW}. Jobs may be among "
         "them: maxmemory-policy is no longer noeviction.",
     )
@@ -316,22 +316,22 @@ def _memory(spec: Spec, deployment_name: str) -> Iterator[Alert]:
 
 def _refusals(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
-        "RedisOutOfMemoryErrors",
-        _appears(metric(spec, "redis_errors_total", 'err="OOM"')),
-        0,
-        "critical",
-        f"{deployment_name} refuses writes: it is at maxmemory",
-        "OOM errors: about {{ $value | humanize }}. New jobs are lost unless the producer retries.",
+        name="RedisOutOfMemoryErrors",
+        expr=_appears(metric(spec, "redis_errors_total", 'err="OOM"')),
+        minutes=0,
+        severity="critical",
+        summary=f"{deployment_name} refuses writes: it is at maxmemory",
+        description="OOM errors: about {{ $value | humanize }}. New jobs are lost unless the producer retries.",
     )
     if metadata.is_replicated(spec):  # after each failover clients briefly write to a replica
         return
     yield Alert(
-        "RedisReadOnlyErrors",
-        _appears(metric(spec, "redis_errors_total", 'err="READONLY"')),
-        0,
-        "critical",
-        f"{deployment_name} refuses writes: it is a replica",
-        "READONLY errors: about {{ $value | humanize }}. Somebody made it follow another server.",
+        name="RedisReadOnlyErrors",
+        expr=_appears(metric(spec, "redis_errors_total", 'err="READONLY"')),
+        minutes=0,
+        severity="critical",
+        summary=f"{deployment_name} refuses writes: it is a replica",
+        description="READONLY errors: about {{ $value | humanize }}. Somebody made it follow another server.",
     )
 
 
@@ -343,12 +343,12 @@ def _volume(spec: Spec, deployment_name: str) -> Alert:
         of_volume(spec, f"kubelet_volume_stats_{item}_bytes") for item in ("available", "capacity")
     )
     return Alert(
-        "RedisVolumeFilling",
-        f"{free} / {size} < {FREE_PERCENT / 100}",
-        5,
-        "warning",
-        f"the volume of {deployment_name} has less than {FREE_PERCENT} % free",
-        "Free: {{ $value | humanizePercentage }} of the claim "
+        name="RedisVolumeFilling",
+        expr=f"{free} / {size} < {FREE_PERCENT / 100}",
+        minutes=5,
+        severity="warning",
+        summary=f"the volume of {deployment_name} has less than {FREE_PERCENT} % free",
+        description="Free: {{ $value | humanizePercentage }} of the claim "
         f"{claim}. When it is full, writes are refused.",
     )
 
@@ -367,12 +367,12 @@ def _archive(spec: Spec, deployment_name: str) -> Alert:
         else f"max by (namespace, job) (last_over_time({stored}[{ARCHIVED_WINDOW}]))"
     )
     return Alert(
-        "RedisArchiveBehind",
-        f"({now} < {before}) or ({expected} unless {now})",
-        3,
-        "warning",
-        f"the archive of {deployment_name} does not get what the server writes",
-        "For 3 minutes the archiver has been more than a minute behind, or gone. What was written "
+        name="RedisArchiveBehind",
+        expr=f"({now} < {before}) or ({expected} unless {now})",
+        minutes=3,
+        severity="warning",
+        summary=f"the archive of {deployment_name} does not get what the server writes",
+        description="For 3 minutes the archiver has been more than a minute behind, or gone. What was written "
         "since is only on the server.",
     )
 
@@ -388,105 +388,105 @@ def unproven_seconds(spec: Spec) -> str:
 
 def _unproven(spec: Spec, deployment_name: str) -> Alert:
     return Alert(
-        "RedisArchiveUnproven",
-        f"{unproven_seconds(spec)} > {UNPROVEN_DAYS * 86_400}",
-        5,
-        "warning",
-        f"no restore of {deployment_name} has been proven for {UNPROVEN_DAYS} days",
-        "Last proven {{ $value | humanizeDuration }} ago. Whether the archive could be restored is "
+        name="RedisArchiveUnproven",
+        expr=f"{unproven_seconds(spec)} > {UNPROVEN_DAYS * 86_400}",
+        minutes=5,
+        severity="warning",
+        summary=f"no restore of {deployment_name} has been proven for {UNPROVEN_DAYS} days",
+        description="Last proven {{ $value | humanizeDuration }} ago. Whether the archive could be restored is "
         "not known.",
     )
 
 
 def _every_queue(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
-        "RedisQueueNotServed",
-        f"{needing_attention(spec, 'untaken')} > 0",
-        5,
-        "critical",
-        f"jobs are waiting in a queue of {deployment_name}, and nobody takes them",
-        "Jobs waiting in {{ $labels.queue }}: {{ $value }}. For 5 minutes no job of the queue was "
+        name="RedisQueueNotServed",
+        expr=f"{needing_attention(spec, 'untaken')} > 0",
+        minutes=5,
+        severity="critical",
+        summary=f"jobs are waiting in a queue of {deployment_name}, and nobody takes them",
+        description="Jobs waiting in {{ $labels.queue }}: {{ $value }}. For 5 minutes no job of the queue was "
         "active: its workers are gone, or run without fetching.",
     )
     yield Alert(
-        "RedisQueueBehind",
-        f"{needing_attention(spec, 'waiting')} > 0",
-        60,
-        "warning",
-        f"jobs have been waiting in a queue of {deployment_name} for an hour",
-        "Jobs waiting in {{ $labels.queue }}: {{ $value }}. The queue was never empty for an hour: "
+        name="RedisQueueBehind",
+        expr=f"{needing_attention(spec, 'waiting')} > 0",
+        minutes=60,
+        severity="warning",
+        summary=f"jobs have been waiting in a queue of {deployment_name} for an hour",
+        description="Jobs waiting in {{ $labels.queue }}: {{ $value }}. The queue was never empty for an hour: "
         "it is paused, or its workers do not keep up.",
     )
     yield Alert(
-        "RedisQueueFailing",
-        f"{needing_attention(spec, 'failing')} > 0",
-        5,
-        "warning",
-        f"most jobs in a queue of {deployment_name} fail",
-        "Jobs of {{ $labels.queue }} that failed for good within 10 minutes: {{ $value }}, more "
+        name="RedisQueueFailing",
+        expr=f"{needing_attention(spec, 'failing')} > 0",
+        minutes=5,
+        severity="warning",
+        summary=f"most jobs in a queue of {deployment_name} fail",
+        description="Jobs of {{ $labels.queue }} that failed for good within 10 minutes: {{ $value }}, more "
         "than were completed.",
     )
     yield Alert(
-        "RedisDelayedJobsOverdue",
-        f"{needing_attention(spec, 'overdue')} > 0",
-        5,
-        "warning",
-        f"delayed jobs in a queue of {deployment_name} are overdue",
-        "Delayed jobs of {{ $labels.queue }} that were due over a minute ago: {{ $value }}. Only "
+        name="RedisDelayedJobsOverdue",
+        expr=f"{needing_attention(spec, 'overdue')} > 0",
+        minutes=5,
+        severity="warning",
+        summary=f"delayed jobs in a queue of {deployment_name} are overdue",
+        description="Delayed jobs of {{ $labels.queue }} that were due over a minute ago: {{ $value }}. Only "
         "its workers move them on.",
     )
 
 
 def _stopped_work(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     yield Alert(
-        "RedisFlowParentsStuck",
-        f"{needing_attention(spec, 'stuck')} > 0",
-        5,
-        "warning",
-        f"parents of flows in a queue of {deployment_name} will never run",
-        "Parents in {{ $labels.queue }} that wait for a child that has failed or is gone: at "
+        name="RedisFlowParentsStuck",
+        expr=f"{needing_attention(spec, 'stuck')} > 0",
+        minutes=5,
+        severity="warning",
+        summary=f"parents of flows in a queue of {deployment_name} will never run",
+        description="Parents in {{ $labels.queue }} that wait for a child that has failed or is gone: at "
         "least {{ $value }}.",
     )
     yield Alert(
-        "RedisSchedulerDead",
-        f"{needing_attention(spec, 'dead')} > 0",
-        5,
-        "warning",
-        f"a job scheduler in a queue of {deployment_name} has stopped",
-        "Schedulers of {{ $labels.queue }} that are overdue and have no next job: {{ $value }}.",
+        name="RedisSchedulerDead",
+        expr=f"{needing_attention(spec, 'dead')} > 0",
+        minutes=5,
+        severity="warning",
+        summary=f"a job scheduler in a queue of {deployment_name} has stopped",
+        description="Schedulers of {{ $labels.queue }} that are overdue and have no next job: {{ $value }}.",
     )
 
 
 def _uncounted_queues(spec: Spec, deployment_name: str) -> Iterator[Alert]:
     unsearched = metric(spec, "redis_script_values", 'key=~"unsearched|left out"')
     yield Alert(
-        "RedisQueuesNotWatched",
-        f"max by (namespace, job) ({unsearched}) > 0",
-        5,
-        "warning",
-        f"{deployment_name} has too many keys or queues to look at all of them",
-        "Not looked at: {{ $value }}. The alerts on every queue may not fire; that on "
+        name="RedisQueuesNotWatched",
+        expr=f"max by (namespace, job) ({unsearched}) > 0",
+        minutes=5,
+        severity="warning",
+        summary=f"{deployment_name} has too many keys or queues to look at all of them",
+        description="Not looked at: {{ $value }}. The alerts on every queue may not fire; that on "
         "monitoring.queues does.",
     )
     yield Alert(
-        "RedisQueueDepthUnknown",
-        f"min by (namespace, job) ({metric(spec, 'redis_script_result')}) == 0",
-        5,
-        "warning",
-        f"the jobs of {deployment_name} cannot be counted",
-        "A script that counts them fails, so the alerts on queues cannot fire.",
+        name="RedisQueueDepthUnknown",
+        expr=f"min by (namespace, job) ({metric(spec, 'redis_script_result')}) == 0",
+        minutes=5,
+        severity="warning",
+        summary=f"the jobs of {deployment_name} cannot be counted",
+        description="A script that counts them fails, so the alerts on queues cannot fire.",
     )
 
 
 def _named_queues(spec: Spec, deployment_name: str) -> Alert:
     threshold = spec.monitoring.thresholds.waiting_jobs
     return Alert(
-        "RedisQueueDepthHigh",
-        f"{waiting_jobs(spec)} > {threshold}",
-        5,
-        "warning",
-        f"more than {threshold} jobs are waiting in a queue of {deployment_name}",
-        "Jobs waiting in {{ $labels.queue }}: {{ $value }}, including prioritized ones and those "
+        name="RedisQueueDepthHigh",
+        expr=f"{waiting_jobs(spec)} > {threshold}",
+        minutes=5,
+        severity="warning",
+        summary=f"more than {threshold} jobs are waiting in a queue of {deployment_name}",
+        description="Jobs waiting in {{ $labels.queue }}: {{ $value }}, including prioritized ones and those "
         "of a paused queue.",
     )
 

@@ -90,7 +90,14 @@ class DatabaseCheck:
             for queue, checked_queue in self.queues.items()
             if not names or queue.base in bases
         }
-        self.census = Census(link, db, self.queues, self.chosen, possible, measure=measure)
+        self.census = Census(
+            link=link,
+            db=db,
+            queues=self.queues,
+            chosen=self.chosen,
+            possible=possible,
+            measure=measure,
+        )
         self.total = self.scanned = 0
         self._owners = layout.Owners(self.queues)
         by_hash_location: dict[Queue, list[CheckedQueue]] = defaultdict(list)

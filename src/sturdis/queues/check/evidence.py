@@ -60,7 +60,9 @@ def _read_events(checked: CheckedQueue) -> int:
     """
     if checked.counter_before_events is None:
         adds = checked.counter_before_events = 0
-        latest = events.read_range(checked.link, checked.queue, "XREVRANGE", "+", "-")
+        latest = events.read_range(
+            checked.link, checked.queue, verb="XREVRANGE", first="+", last="-"
+        )
         with suppress(RefusedError):  # without the events, the counter cannot confirm any ID
             for event in islice(latest, MAX_EVENTS):
                 adds += event.kind == "added"

@@ -40,7 +40,14 @@ def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterato
             elif kind is Kind.JOB_MISSING:
                 evidence += _key_prefix_hint(checked)
             other = facts.displaced_to or facts.rival
-            yield Finding(kind, job, stamp, evidence, "", other.base_bytes if other else b"")
+            yield Finding(
+                kind=kind,
+                name=job,
+                stamp=stamp,
+                evidence=evidence,
+                label="",
+                related=other.base_bytes if other else b"",
+            )
 
 
 def fields_command(key: bytes) -> Command:

@@ -92,7 +92,13 @@ def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iter
             else:
                 evidence = f"its value is {printable(text(job))}"
                 label = printable(text(b"de:" + name))
-                yield Finding(Kind.DEDUPLICATION_UNPROVEN, name, job, evidence, label)
+                yield Finding(
+                    kind=Kind.DEDUPLICATION_UNPROVEN,
+                    name=name,
+                    stamp=job,
+                    evidence=evidence,
+                    label=label,
+                )
 
 
 def _was_deduplicated(checked: CheckedQueue, name: bytes, job: bytes, fields: JobFields) -> bool:
@@ -207,7 +213,13 @@ def _why_dead(scheduler: Scheduler, last: ScheduledJob | None, now_ms: int) -> s
 
 
 def _finding(kind: Kind, scheduler: Scheduler, evidence: str) -> Finding:
-    return Finding(kind, scheduler.id, b"%d" % scheduler.due_ms, evidence, str(scheduler))
+    return Finding(
+        kind=kind,
+        name=scheduler.id,
+        stamp=b"%d" % scheduler.due_ms,
+        evidence=evidence,
+        label=str(scheduler),
+    )
 
 
 def _stray_jobs(checked: CheckedQueue, matched_ids: set[bytes], now_ms: int) -> Iterator[Finding]:

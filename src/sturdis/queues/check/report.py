@@ -84,7 +84,15 @@ def to_problem(queue: Queue, first: Sequence[Finding], cases: int, size: int = 0
     related, ids = at_base(first_finding.related, queue.db), tuple(map(to_text, children))
     name = to_text(first_finding.name)
     return Problem(
-        first_finding.kind, queue, cases, examples, first_finding.evidence, size, related, ids, name
+        kind=first_finding.kind,
+        queue=queue,
+        count=cases,
+        examples=examples,
+        evidence=first_finding.evidence,
+        size=size,
+        related=related,
+        children=ids,
+        first=name,
     )
 
 
@@ -196,7 +204,13 @@ def _share(queue: Queue | None, kind: str, stats: Tally, fraction: float) -> Mem
     error = NORMAL * math.sqrt(stats.squares * (1 - fraction)) / fraction
     number, size = round(stats.count / fraction), round(stats.size / fraction)
     return MemoryShare(
-        f"{what} in {queue}", queue, kind, number, size, round(error), stats.children
+        what=f"{what} in {queue}",
+        queue=queue,
+        kind=kind,
+        count=number,
+        size=size,
+        error=round(error),
+        children=stats.children,
     )
 
 

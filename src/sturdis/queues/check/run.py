@@ -191,7 +191,13 @@ def checking(
             ]
             with masters.use_master(name) as master, keyspace.selected(master, db):
                 db_check = DatabaseCheck(
-                    master, db, index, on_master, candidates, names=names, measure=measure
+                    link=master,
+                    db=db,
+                    index=index,
+                    snapshots=on_master,
+                    possible=candidates,
+                    names=names,
+                    measure=measure,
                 )
                 db_check.run(budget.split(len(parts)), on_progress)
                 problems += problems_of(db_check, workers)

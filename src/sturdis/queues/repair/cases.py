@@ -146,7 +146,14 @@ def parents(link: Link, queue: Queue, found: Sequence[Finding], *, fails: bool) 
         if case.entries and (blocking or found[0].kind is Kind.NO_CHILDREN):
             for start in range(0, len(blocking) or 1, CHILDREN_AT_ONCE):
                 batch = blocking[start : start + CHILDREN_AT_ONCE]
-                yield Case(case.name, case.stamp, batch, case.keys, case.entries, batch)
+                yield Case(
+                    name=case.name,
+                    stamp=case.stamp,
+                    details=batch,
+                    keys=case.keys,
+                    entries=case.entries,
+                    undo_details=batch,
+                )
 
 
 def _add_deduplication(link: Link, queue: Queue, cases: Sequence[Case]) -> None:

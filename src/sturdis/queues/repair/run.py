@@ -103,7 +103,15 @@ def repair(
         with keyspace.selected(link, queue.db):
             is_queue = bool(queues.look(link, [queue]))
             major = releases.release_of(link, queue, release) if is_queue else release or 0
-            fixer = _Fixer(link, checked, step, export, major, now_ms, ledger)
+            fixer = _Fixer(
+                link=link,
+                checked=checked,
+                step=step,
+                export=export,
+                release=major,
+                now_ms=now_ms,
+                ledger=ledger,
+            )
             for fixed in fixer.run(outcome.parents):
                 outcome.fixed += fixed
                 done(sum(result.fixed for result in outcomes))
@@ -211,7 +219,13 @@ class _Fixer(Struct, frozen=True):
         repair_cases.add_entries(self.link, self.queue, cases, SCORED)
         for case in cases:
             for entry in case.entries:
-                yield Case(case.name, case.stamp, [*case.details, entry[0]], case.keys, [entry])
+                yield Case(
+                    name=case.name,
+                    stamp=case.stamp,
+                    details=[*case.details, entry[0]],
+                    keys=case.keys,
+                    entries=[entry],
+                )
 
     def __contains__(self, job: object) -> bool:
         """Return whether an id is one of the step's cases."""

@@ -74,7 +74,11 @@ def survey(server):
         scheduler = job_id.split(":")[1] if job_id.startswith("repeat:") else ""
         values = json.loads(data)
         scheduler = values.get("scheduler", scheduler)  # Bull has only a hash of it in the ID
-        jobs.append(Stored(queue, job_id, state, values.get("uid", ""), scheduler))
+        jobs.append(
+            Stored(
+                queue=queue, id=job_id, state=state, uid=values.get("uid", ""), scheduler=scheduler
+            )
+        )
     return jobs
 
 

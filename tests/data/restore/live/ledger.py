@@ -256,7 +256,7 @@ def _judge_job(job, facts, stalls, verdict):
 
     for run, repeat in itertools.pairwise(successes):
         if facts.loss in ORDINARY_RESTARTS:
-            excuse = _excuse_for_repeat_after_restart(job, run, repeat, facts, stalls)
+            excuse = _excuse_for_repeat_after_restart(job, run, repeat, facts=facts, stalls=stalls)
         else:
             excuse = _excuse_for_repeat(job, run, facts, stalls)
         verdict.enter(job.uid, "ran twice", excuse)

@@ -169,7 +169,16 @@ def test_unit_offsets_are_valid_restore_points():
     select = packed(("SELECT", 3))
     stream = [("PING",), ("SET", "a", value), ("MULTI",), ("SELECT", 1), ("DEL", "a"), ("EXEC",)]
     body = select + b"".join(map(packed, stream))
-    head = SegmentHead(1, "ab", 500, 500 + len(body) - len(select), 1, 0, "", len(body))
+    head = SegmentHead(
+        number=1,
+        history="ab",
+        start=500,
+        end=500 + len(body) - len(select),
+        db=1,
+        time_ms=0,
+        previous="",
+        size=len(body),
+    )
     actual = [(unit.offset, unit.writes[0][:2]) for unit in units(Segment(head, body, ""))]
     writes = [write for write in commands(body) if write.name in (b"SET", b"DEL")]
     assert actual == [(500 + write.start - len(select), (write.db, write.name)) for write in writes]

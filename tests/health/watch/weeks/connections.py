@@ -28,10 +28,20 @@ def _round(minute, rejected, *, is_full):
     """A stand-in for doctor, which gets no connection during an outage."""
     timestamp = 60.0 * minute
     if is_full:
-        finding = Diagnosis("clients", Severity.CRITICAL, "no connections", "", "", "")
+        finding = Diagnosis(
+            id="clients", severity=Severity.CRITICAL, what="no connections", seen="", why="", do=""
+        )
         return Round(timestamp, timestamp, Diagnoses("", [finding], ()))
     info = {"rejected_connections": str(rejected), "maxclients": "100", "connected_clients": "9"}
-    finding = Diagnosis("clients", Severity.MINOR, "rejected earlier", "", "", "", is_over=True)
+    finding = Diagnosis(
+        id="clients",
+        severity=Severity.MINOR,
+        what="rejected earlier",
+        seen="",
+        why="",
+        do="",
+        is_over=True,
+    )
     diagnoses = Diagnoses("", [finding] if rejected else [], ())
     return Round(timestamp, timestamp, diagnoses, [ServerActivity(2.0, info, info)])
 

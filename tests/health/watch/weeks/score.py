@@ -88,7 +88,11 @@ def trial(application, seed, weeks=WEEKS):
             ]
             has_ended = bool(own) and any(own[0][0] < minute < incident.end for minute in ends)
             ends_early = has_ended and incident.kind in OF_ONE_NAME
-            incidents.append(Told(incident, delay, texts, queue, ends_early))
+            incidents.append(
+                Told(
+                    incident=incident, delay=delay, alarms=texts, queue=queue, ends_early=ends_early
+                )
+            )
     incidents += server_trial(f"{application} {seed}", weeks)
     return Score(false_alarms, incidents, entries)
 
@@ -135,13 +139,13 @@ def figures(scores, weeks=WEEKS):
         if entry.delay is not None and entry.queue and entry.incident.kind not in GRADUAL:
             delays[entry.incident.kind in TOTAL].append(entry.delay)
     return Figures(
-        by_week[0] / len(scores),
-        (by_week.total() - by_week[0]) / len(scores) / max(1, weeks - 1),
-        100 * fmean(entry.delay is not None for entry in large),
-        median(delays[True] or [0]),
-        median(delays[False] or [0]),
-        fmean(len(entry.alarms) for entry in outcome),
-        fmean(score.digest_entries for score in scores) / weeks / 7,
+        first_week=by_week[0] / len(scores),
+        later_weeks=(by_week.total() - by_week[0]) / len(scores) / max(1, weeks - 1),
+        told_percent=100 * fmean(entry.delay is not None for entry in large),
+        total_delay=median(delays[True] or [0]),
+        other_delay=median(delays[False] or [0]),
+        alarms_each=fmean(len(entry.alarms) for entry in outcome),
+        digest_entries_a_day=fmean(score.digest_entries for score in scores) / weeks / 7,
     )
 
 

@@ -145,7 +145,9 @@ class Traffic:
         jobs = []
         for customer in CUSTOMERS[:count]:
             first = self.random.choice([0, self.random.randrange(self.end // DAY)])
-            runs = self.scheduler(name, DAY, self.random.randrange(DAY), seconds, failing)
+            runs = self.scheduler(
+                name, period=DAY, first=self.random.randrange(DAY), seconds=seconds, failing=failing
+            )
             kept = runs[first : first + self.random.randint(2, 50)]
             jobs += (job._replace(scheduler=f"{name}-{customer}") for job in kept)
         return jobs

@@ -136,7 +136,9 @@ class Server:
             findings["jobs.retrying"] = Severity.SERIOUS
         since = seconds(max(oldest, self._fetched))
         return [
-            Diagnosis(name, severity, name, "", "", "", since=since).with_queue(QUEUE)
+            Diagnosis(
+                id=name, severity=severity, what=name, seen="", why="", do="", since=since
+            ).with_queue(QUEUE)
             for name, severity in findings.items()
         ]
 
@@ -199,7 +201,9 @@ class Watcher:
         notified = [entry.finding for entry in state.findings.values() if entry.notified_urgency]
         tallies = {str(QUEUE): (self._tally, now)}
         round_ = Round(now, now, diagnoses, [master])
-        round_ = rules.judge_round(round_, tallies, notified, Expectations(), PLAIN)
+        round_ = rules.judge_round(
+            round_, tallies, notified, expectations=Expectations(), commands=PLAIN
+        )
         state.findings, notices = tracking.advance(
             state.findings, round_, round_.diagnoses.found, REPEAT
         )

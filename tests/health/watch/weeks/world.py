@@ -71,7 +71,9 @@ def plan_incidents(make, jobs):
             run = random.choice([job for job in rare if job.name == name])
             kind = random.choice(["rare job fails", "rare job fails", "rare job missed"])
             if not run.error:  # otherwise it fails in the healthy weeks too
-                yield Incident(kind, run.due - 1, run.due + 2 * HOUR, name, error)
+                yield Incident(
+                    kind=kind, start=run.due - 1, end=run.due + 2 * HOUR, name=name, error=error
+                )
         elif candidates:
             kind = random.choice(ANYWHERE + [*OF_ONE_NAME] * 3 * (len(names) > 1))
             name = random.choice(names[1:]) if kind in OF_ONE_NAME else ""
@@ -81,7 +83,7 @@ def plan_incidents(make, jobs):
             end = minute + random.randint(2 * HOUR, 6 * HOUR)
             if kind in GRADUAL:
                 minute = max(week + 2 * HOUR, minute - random.randint(0, 4 * DAY))
-            yield Incident(kind, minute, end, name, error)
+            yield Incident(kind=kind, start=minute, end=end, name=name, error=error)
 
 
 class World:

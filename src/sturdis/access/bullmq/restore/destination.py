@@ -87,7 +87,13 @@ class SavedJob(Struct, frozen=True):
                 keys[end] = [*map(to_bytes, values)]
         job, place, file = map(to_bytes, (line.id, line.place, line.file))
         return cls(
-            queue_of(line), line.state, line.major or line.release or 0, job, place, keys, file
+            queue=queue_of(line),
+            state=line.state,
+            release=line.major or line.release or 0,
+            id=job,
+            place=place,
+            keys=keys,
+            file=file,
         )
 
     @property

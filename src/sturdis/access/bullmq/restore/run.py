@@ -184,11 +184,11 @@ class _Run:
                 3,
             )
             lists = wait_list.WaitList(
-                comparison.database,
-                destination,
-                comparison.read_entry,
-                self._report_progress,
-                self._batch_size,
+                database=comparison.database,
+                to=destination,
+                load=comparison.read_entry,
+                tell=self._report_progress,
+                batch=self._batch_size,
             )
             lists.restore(number, may_merge=not has_priorities)
 

@@ -90,7 +90,7 @@ def surveyed(
         OutputError: `output.file`: there is no room for the table.
     """
     with spill(_SCHEMA + schema) as database, restore_file.opened(path) as file:
-        comparison = Survey(database, file, path, saved, targets)
+        comparison = Survey(database=database, file=file, path=path, saved=saved, targets=targets)
         comparison.populate()
         yield comparison
 

@@ -68,8 +68,10 @@ def targets(masters: Masters, saved: Saved, options: Options) -> dict[Queue, Des
         link = masters.get_connection(queue)
         with keyspace.selected(link, queue.db):
             history.require_readable(link, queue)
-            major = _release(link, queue, source, saved, options.release)
-        by_source[source] = Destination(link, queue, major, options.again, options.new_ids)
+            major = _release(link, queue, source, saved=saved, requested_version=options.release)
+        by_source[source] = Destination(
+            link=link, queue=queue, release=major, again=options.again, new_ids=options.new_ids
+        )
         by_source[source].get_wait_list_key()
     return by_source
 

@@ -142,7 +142,12 @@ def write(
             with keyspace.selected(link, db), spill(export_index.SCHEMA) as database:
                 index = Index(database, local_majors)
                 exporter = _ChangeExporter(
-                    link, local_majors, index, file, counts, progress=checkpoint
+                    link=link,
+                    majors=local_majors,
+                    index=index,
+                    file=file,
+                    tally=counts,
+                    progress=checkpoint,
                 )
                 copied |= exporter.run(
                     changes, previous_export, states.keys() & local_majors.keys()
@@ -350,4 +355,6 @@ class _ChangeExporter(JobExporter):
 def _as_read(line: JobLine) -> ReadJob:
     parts = {name: values for name in (*MORE, DEDUPLICATION) if (values := getattr(line, name))}
     state, score = ("", "") if line.state in LISTS else (line.state, line.place)
-    return ReadJob(to_bytes(line.id), dict(line.fields), parts, state, score)
+    return ReadJob(
+        id=to_bytes(line.id), fields=dict(line.fields), parts=parts, state=state, score=score
+    )

@@ -98,7 +98,13 @@ def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterat
         name = records.object_name(time_ms, DATA)
         if period := encryption.locked(store, name):
             reason = key_periods.lacking(period)
-            return Stored(time_ms, listing.sizes.get(name, 0), None, (reason,), reason)
+            return Stored(
+                time_ms=time_ms,
+                size=listing.sizes.get(name, 0),
+                record=None,
+                problems=(reason,),
+                unknown=reason,
+            )
         return _describe(store, listing, time_ms, verify=verify)
 
     if verify:
@@ -202,8 +208,8 @@ def status(store: Store, server: Reached | None = None, *, is_routine: bool = Fa
     problems += (describe_loss(loss, store, hints.target, hints.options) for loss in major_losses)
     notes = (*comparison.notes, *_recent_gaps((*record.missed, *comparison.missed)))
     return Status(
-        record, restore_test, tuple(problems), open_losses, hints, notes, comparison.lacking, tuple(faults),
-        retention.quiet_parts(comparison.losses, listing), comparison.coverage, reported_ms,
+        newest=record, proof=restore_test, problems=tuple(problems), held=open_losses, advice=hints, notes=notes, lacking=comparison.lacking, faults=tuple(faults),
+        quiet=retention.quiet_parts(comparison.losses, listing), coverage=comparison.coverage, reported_ms=reported_ms,
     )  # fmt: skip
 
 
@@ -293,7 +299,13 @@ def advice(loss: Loss, store: Store, target: str, options: Sequence[str] = ()) -
     """Return the commands to restore a loss into `target` or acknowledge it."""
     queue_filter = loss.queues if loss.is_partly_accepted or not loss.is_major else ()
     target = lost_jobs.target_for(target, loss.queues)
-    return lost_jobs.advice(str(store), shown_time(loss.export_ms), target, queue_filter, options)
+    return lost_jobs.advice(
+        store=str(store),
+        point=shown_time(loss.export_ms),
+        target=target,
+        only=queue_filter,
+        options=options,
+    )
 
 
 def accept(store: Store, queues: Sequence[str] = (), point: str | None = None) -> Sequence[Loss]:

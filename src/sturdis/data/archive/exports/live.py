@@ -133,7 +133,15 @@ def states(link: Link, names: Sequence[Queue], master: str = "") -> dict[Queue, 
 def _state(link: Link, snapshot: QueueSnapshot, master: str) -> QueueState:
     queue, now = snapshot.queue, progress(link, snapshot.queue)
     db = link.db if queue.db is None else queue.db
-    return QueueState(queue.prefix, queue.name, db, master, snapshot.counts, now, now)
+    return QueueState(
+        prefix=queue.prefix,
+        queue=queue.name,
+        db=db,
+        master=master,
+        counts=snapshot.counts,
+        progress=now,
+        before=now,
+    )
 
 
 def require_complete(gaps: Sequence[str]) -> None:
@@ -157,7 +165,13 @@ def progress(link: Link, queue: Queue) -> Progress:
     """Read a queue's counters. Its database must already be selected."""
     (counter,), extent = ask(link, [("GET", queue.key("id"))]), events.extent(link, queue)
     is_untrimmed = extent.is_untrimmed and bool(extent.first)
-    return Progress(count(counter), extent.first, extent.last, extent.added, is_untrimmed)
+    return Progress(
+        last_id=count(counter),
+        first_event=extent.first,
+        last_event=extent.last,
+        events_added=extent.added,
+        is_untrimmed=is_untrimmed,
+    )
 
 
 def run_ids(masters: Masters) -> tuple[str, ...]:

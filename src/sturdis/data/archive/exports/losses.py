@@ -41,7 +41,11 @@ def with_returns(
     checked = []
     for loss in retention.recorded(newest, listing):
         states = [*_live_states(server, retention.missing(loss, listing), loss)]
-        checks = _check_queues(store, loss, server, states, checkpoint) if states else []
+        checks = (
+            _check_queues(store, loss, server, states=states, checkpoint=checkpoint)
+            if states
+            else []
+        )
         restored = [check.name for check in checks if check.is_restored]
         remaining = {check.name: check.missing for check in checks if check.is_partly_restored}
         counts = tuple(

@@ -55,7 +55,14 @@ def prove(
             with _scratch_server(program, folder, databases) as conn:
                 differences = [*_differences(conn, path, record, checkpoint)]
     point = shown_time(record.time_ms)
-    result = Proof(clock.now_ms(), point, 0, record.jobs, len(record.queues), tuple(differences))
+    result = Proof(
+        time_ms=clock.now_ms(),
+        position=point,
+        keys=0,
+        jobs=record.jobs,
+        queues=len(record.queues),
+        differences=tuple(differences),
+    )
     segments.store_proof(store, result)
     return result
 

@@ -307,7 +307,9 @@ class Exporter:
         test_interval, keep = (
             (max(interval, self._interval), policy.keep) if policy else (None, None)
         )
-        self._lease.publish_schedule("", self._interval, test_interval, keep, target)
+        self._lease.publish_schedule(
+            chain="", every=self._interval, proof_seconds=test_interval, keep=keep, target=target
+        )
         if policy is None or time.monotonic() < self._maintenance_due:
             return
         started_at, test_result = time.monotonic(), None

@@ -84,20 +84,30 @@ def take(
             with Masters(conn) as masters:
                 sources, count = live.sources(server, masters), masters.count
                 counters = live.counters(masters)
-                paired = _pair(store, previous, server, masters, counters.run_ids, adopt=adopt)
-                started_ms = _begin(store, listing, previous, base, journal)
-                known_losses = _with_returns(store, listing, previous, paired, checkpoint)
+                paired = _pair(
+                    store, previous, server, masters=masters, run_ids=counters.run_ids, adopt=adopt
+                )
+                started_ms = _begin(store, listing, previous, base=base, journal=journal)
+                known_losses = _with_returns(
+                    store, listing, previous, paired=paired, checkpoint=checkpoint
+                )
             base.has_evictions = bool(previous and counters.evictions_since(previous.counters))
             full_ms = base.start_export(started_ms, counters.run_ids)
-            observations, commands = _export(conn, server.name, path, base, checkpoint)
+            observations, commands = _export(
+                conn, server.name, path, baseline=base, checkpoint=checkpoint
+            )
             states = {
                 observation.state.name: observation.state for observation in observations.values()
             }
             later = LaterState(
-                started_ms, max(started_ms, clock.now_ms()), states, counters, previous_ms
+                time_ms=started_ms,
+                end_ms=max(started_ms, clock.now_ms()),
+                queues=states,
+                counters=counters,
+                previous_ms=previous_ms,
             )
             findings = _compare(
-                store, previous, later, path, paired, journal=journal, check=checkpoint
+                store, previous, later, path=path, paired=paired, journal=journal, check=checkpoint
             )
         size, sha256 = storage.upload(store, started_ms, _chunks(path, checkpoint))
         base.update(path, observations)
@@ -174,7 +184,14 @@ def _compare(
         def compare(base: Record) -> Findings:
             lines = (line for _offset, line in restore_file.lines(path))
             return accidents.until_export(
-                cached, base, now, lines, paired, into=store, followed=followed, checkpoint=check
+                store=cached,
+                base=base,
+                later=now,
+                lines=lines,
+                server=paired,
+                into=store,
+                followed=followed,
+                checkpoint=check,
             )
 
         with suppress_codes(*key_periods.UNREADABLE):
@@ -196,7 +213,11 @@ def _with_returns(
 
     This runs before the export, so that a loss is closed only once an export has its jobs again.
     """
-    return losses.with_returns(store, listing, previous, paired, checkpoint) if previous else ()
+    return (
+        losses.with_returns(store, listing, newest=previous, server=paired, checkpoint=checkpoint)
+        if previous
+        else ()
+    )
 
 
 def _pair(
@@ -241,7 +262,7 @@ def _export(
             try:
                 with ExportFile(path, Source(name, conn.db)) as file:
                     export_counts, copied = _write(
-                        masters, queue_changes, baseline, file, checkpoint
+                        masters, queue_changes, baseline, file=file, checkpoint=checkpoint
                     )
                     file.finish()
             except OutputError as error:
@@ -325,7 +346,9 @@ def _write(
 ) -> tuple[Tally, Collection[Queue]]:
     """Write the queues. Return the counts written, and the queues copied without a read."""
     if baseline.file is not None:
-        return changes.write(masters, queue_changes, baseline.file, file, checkpoint)
+        return changes.write(
+            masters, changes=queue_changes, previous=baseline.file, file=file, checkpoint=checkpoint
+        )
     majors = {queue: observation.major for queue, observation in queue_changes.now.items()}
     return export_run.write_queues(masters, majors, file, lambda _jobs: checkpoint()), ()
 

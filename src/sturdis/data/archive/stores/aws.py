@@ -84,7 +84,14 @@ def settings(environ: Mapping[str, str]) -> Settings:
     ca = _read_ca(environ.get("AWS_CA_BUNDLE") or profile.get("ca_bundle"))
     region = config.get("region") or environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
     allow_http = endpoint.startswith("http://")
-    return Settings(config, allow_http, ca, credentials, endpoint, region or DEFAULT_REGION)
+    return Settings(
+        config=config,
+        allow_http=allow_http,
+        ca=ca,
+        credentials=credentials,
+        endpoint=endpoint,
+        region=region or DEFAULT_REGION,
+    )
 
 
 def _region(

@@ -157,7 +157,13 @@ def _read_to_end(store: Store, chain: Chain) -> Damage | None:
         record = segments.read_record(store, chain, snapshot)
         deque(segments.read_snapshot(store, chain, snapshot, record), maxlen=0)
         deque(
-            segments.read_chained(store, chain, later_segments, snapshot.number, record.chain_end),
+            segments.read_chained(
+                store,
+                chain,
+                objects=later_segments,
+                number=snapshot.number,
+                before=record.chain_end,
+            ),
             maxlen=0,
         )
     except ArchiveError as error:

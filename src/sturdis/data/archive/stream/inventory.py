@@ -63,16 +63,16 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
         )
         started_ms = chain.started_ms
         return ArchivedChain(
-            chain.name,
-            started_ms,
-            started_ms,
-            (start_position, start_position),
-            chain.history,
-            "",
-            0,
-            0,
-            size,
-            (why,),
+            name=chain.name,
+            begin_ms=started_ms,
+            end_ms=started_ms,
+            positions=(start_position, start_position),
+            history=chain.history,
+            server="",
+            keys=0,
+            segments=0,
+            size=size,
+            problems=(why,),
         )
     problems = [f"segment {number} is missing" for number in chain.find_missing_segments()]
     last = chain.last
@@ -91,9 +91,9 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
     if damage_record and str(damage_record) not in problems:
         problems.append(str(damage_record))
     return ArchivedChain(
-        chain.name, first.time_ms, end_ms, (start_position, layout.position(history, offset)), history,
-        record.server if record else "", record.keys if record else 0, count, size,
-        tuple(problems),
+        name=chain.name, begin_ms=first.time_ms, end_ms=end_ms, positions=(start_position, layout.position(history, offset)), history=history,
+        server=record.server if record else "", keys=record.keys if record else 0, segments=count, size=size,
+        problems=tuple(problems),
     )  # fmt: skip
 
 

@@ -106,7 +106,7 @@ def _read_left_out(store: Store, chain: Chain, record: SnapshotRecord) -> tuple[
     snapshot = b"".join(segments.read_snapshot(store, chain, position, record))
     deque(translator.translate_snapshot(snapshot), maxlen=0)
     for segment in segments.read_chained(
-        store, chain, later_segments, position.number, record.chain_end
+        store, chain, objects=later_segments, number=position.number, before=record.chain_end
     ):
         translator.translate_stream(segment.body)
     return translator.list_omitted()

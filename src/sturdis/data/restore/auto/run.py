@@ -253,7 +253,13 @@ class AutoRestorer:
         self, backup: Backup, losses: Sequence[Loss], started: AutoRestore, outage: Outage
     ) -> None:
         server = self._observer.server
-        attempt = restoring.Restoring(backup, self._request, server, self._checkpoint, self._report)
+        attempt = restoring.Restoring(
+            backup=backup,
+            request=self._request,
+            server=server,
+            checkpoint=self._checkpoint,
+            report=self._report,
+        )
         self.is_restoring = True
         try:
             record = attempt.run(losses, started, outage)

@@ -29,7 +29,15 @@ class Restart(Event):
         assert chain_end is not None  # noqa: S101
         # the time at which the gap begins
         (last, end), time_ms = chain_end, segments.end_place(store, chain).time_ms
-        return cls("flushall", None, b"", last.history, end.offset, time_ms, end=end.offset)
+        return cls(
+            kind="flushall",
+            db=None,
+            base=b"",
+            history=last.history,
+            offset=end.offset,
+            time_ms=time_ms,
+            end=end.offset,
+        )
 
     def values(self) -> dict[str, object]:
         """Return the JSON fields of the event."""
@@ -102,7 +110,11 @@ class Chooser:
     def _search(self, wanted: BeforeFlush | BeforeAccident) -> list[Event]:
         queues = self._scope.queues
         matches, self._damaged = points.search(
-            self._store, self._restorable, wanted, queues, self._on_progress
+            self._store,
+            whole=self._restorable,
+            wanted=wanted,
+            queues=queues,
+            tell=self._on_progress,
         )
         return [event for _chain, event in matches if self._scope.covers(event.db, event.base)]
 

@@ -253,7 +253,7 @@ class Chooser:
         part = Part(record, self._filter_queues(record), store=store)
         deletion = record.accident
         return self._build_candidate(
-            part, loss, deletion.kind, deletion.base_ms, deletion.noticed_ms
+            part, loss, deletion.kind, base_ms=deletion.base_ms, noticed_ms=deletion.noticed_ms
         )
 
     def _candidate_from_legacy_loss(self, loss: Loss) -> Candidate:
@@ -272,7 +272,11 @@ class Chooser:
         states = [state for state in self._filter_queues(record) if state.name in affected]
         part = Part(record, states, next_export)
         return self._build_candidate(
-            part, loss, selection.DELETION, loss.export_ms, max(later, default=0)
+            part,
+            loss,
+            kind=selection.DELETION,
+            base_ms=loss.export_ms,
+            noticed_ms=max(later, default=0),
         )
 
     def _build_candidate(
@@ -317,7 +321,12 @@ class Chooser:
                 states = {state.name: state for state in after.queues}
                 end_ms = after.time_ms + after.took_ms
                 later = LaterState(
-                    after.time_ms, end_ms, states, after.counters, before.time_ms, db
+                    time_ms=after.time_ms,
+                    end_ms=end_ms,
+                    queues=states,
+                    counters=after.counters,
+                    previous_ms=before.time_ms,
+                    only_db=db,
                 )
                 states_in_scope = self._filter_queues(before)
                 if before.time_ms in known_times or all(
@@ -334,7 +343,12 @@ class Chooser:
                 lines = (line for line, _content in storage.lines(self._store, after))
                 try:
                     findings = accidents.until_export(
-                        self._store, before, later, lines, server, into=self._temp_store
+                        self._store,
+                        base=before,
+                        later=later,
+                        lines=lines,
+                        server=server,
+                        into=self._temp_store,
                     )
                 except ArchiveError as error:
                     if error.code != "archive.damaged":

@@ -64,13 +64,21 @@ class ExportsSource:
         )
         with temporary_folder("accidents") as folder:
             temp_store = FolderStore(str(folder))
-            chooser = choice.Chooser(store, link, request.queues, temp_store, request.sentinels)
+            chooser = choice.Chooser(
+                store=store,
+                link=link,
+                names=request.queues,
+                scratch=temp_store,
+                sentinels=request.sentinels,
+            )
             with encryption.searching(unopened):
                 if request.eviction:
                     selection = chooser.choose_eviction(request.eviction)
                 else:
                     selection = chooser.choose(request.wanted, only=request.only)
-            outcomes = exports.find(store, selection.parts, link, path, request.options)
+            outcomes = exports.find(
+                store, selection.parts, link, path=path, options=request.options
+            )
         records = [
             part.record
             for part in selection.parts

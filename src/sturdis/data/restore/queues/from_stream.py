@@ -102,17 +102,19 @@ class StreamSource:
             path.unlink(missing_ok=True)
             policy, server = request.options.policy, request.server
             undo_request = stream.UndoRequest(
-                request.store,
-                since,
-                queues,
-                policy,
-                server,
-                only,
-                db,
-                request.eviction,
-                request.started_empty,
+                store=request.store,
+                since=since,
+                queues=queues,
+                policy=policy,
+                server=server,
+                only=only,
+                db=db,
+                eviction=request.eviction,
+                started_empty=request.started_empty,
             )
-            return stream.find(undo_request, path, tell, unarchived_server, link)
+            return stream.find(
+                request=undo_request, path=path, tell=tell, live=unarchived_server, target=link
+            )
 
         result, earlier_events, requested = None, list[Event](), request.wanted
         if request.eviction:

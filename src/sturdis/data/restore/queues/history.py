@@ -292,7 +292,7 @@ class History:
             deleted_keys = [*self.jobs, *self._unwritable, b"repeat", b"meta", b"id"]
         keys = set(deleted_keys)
         self.track_unexportable(self._unwritable - keys, is_loss=fate == "lost")
-        self._record_lost_jobs(kind, deleted_keys, keys, fate, time_ms)
+        self._record_lost_jobs(kind, deleted_keys, keys, fate=fate, time_ms=time_ms)
 
         if kind == "del" and fate == "lost":
             self._save_stopped_schedulers(keys, time_ms)

@@ -116,7 +116,9 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
     if not starts_ms:
         return Report({}, {}, losses=losses)
     since = AtTime(min(starts_ms))
-    undo_request = stream.UndoRequest(request.store, since, (), request.policy, request.server)
+    undo_request = stream.UndoRequest(
+        store=request.store, since=since, queues=(), policy=request.policy, server=request.server
+    )
     with temporary_folder("missing") as folder:
         replay = stream.Search(undo_request, folder, tell)
         lost, saved_count = (
@@ -128,7 +130,13 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
             saved_count = sum(len(jobs.restored) for jobs in lost)
     result = replay.found(lost)
     schedulers = {jobs.queue: names for jobs in lost if (names := _lost_schedulers(live, jobs))}
-    return Report(_by_group(live, lost, result), schedulers, result, saved_count, losses)
+    return Report(
+        ids=_by_group(live, lost, result),
+        schedulers=schedulers,
+        found=result,
+        saved=saved_count,
+        losses=losses,
+    )
 
 
 def _by_group(live: Link | None, lost: Sequence[LostJobs], result: Found) -> dict[Group, list[str]]:

@@ -50,10 +50,18 @@ def search(
         server.link() as conn,
         scripts.allowed(conn, f"{server.name} does not allow reading its queues"),
     ):
-        chooser = Chooser(store, conn, (), FolderStore(str(folder / "new")), server.sentinels)
+        chooser = Chooser(
+            store=store,
+            link=conn,
+            names=(),
+            scratch=FolderStore(str(folder / "new")),
+            sentinels=server.sentinels,
+        )
         parts = [chooser.get_loss_part(loss) for loss in losses]
         lost_path = folder / "lost.jsonl"
-        outcomes = exports.find(store, parts[::-1], conn, lost_path, Options(request.policy))
+        outcomes = exports.find(
+            store, parts=parts[::-1], link=conn, path=lost_path, options=Options(request.policy)
+        )
         missing_keys = {_identity(line) for _offset, line in restore_file.lines(lost_path)}
         ids, schedulers = _listed(store, losses, parts, missing_keys)
         saved_count = None

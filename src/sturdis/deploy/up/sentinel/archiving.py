@@ -44,7 +44,7 @@ class GroupArchive:
             return
         first = group.get_address(group.servers[0])
         running = archiving(
-            self._request, self._folder, self.store, first, self._notify,
+            self._request, self._folder, self.store, address=first, notify=self._notify,
             program=group.program, find_server=ReplicaChoice(find_master),
             recorded_as=str(first.without_login()),
         )  # fmt: skip

@@ -106,11 +106,11 @@ def elect(
     }
     change_reason = next((reason for reason, applies in reasons.items() if applies), "")
     return Outcome(
-        data_states,
-        source,
-        master,
-        change_reason,
-        ElectedData(data_states[source], closed_files[source]),
+        holdings=data_states,
+        source=source,
+        master=master,
+        surprise=change_reason,
+        data=ElectedData(data_states[source], closed_files[source]),
     )
 
 

@@ -100,7 +100,9 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
     folders, errors = _open_members(site, parts)
     for name, error in errors.items():
         site.notify(OfMember(name, Failed(error.code, error.what, error.why)))
-    outcome = cold_start.elect(site.path, parts, errors, site.unloadable, request.promote)
+    outcome = cold_start.elect(
+        site.path, parts, absent=errors, unloadable=site.unloadable, promote=request.promote
+    )
     if why or outcome.surprise:
         lines = tuple(members.describe(outcome.holdings).splitlines())
         site.notify(Elected(members.SERVERS[outcome.master], why or outcome.surprise, lines))
@@ -113,16 +115,25 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
     )
     stack.callback(links.close)
     watch = MasterWatch(Address(LOOPBACK, parts.servers[outcome.master], password=password))
-    factory = _MemberFactory(request, site, parts, password, links, watch, offer, errors)
+    factory = _MemberFactory(
+        request=request,
+        site=site,
+        parts=parts,
+        password=password,
+        links=links,
+        watch=watch,
+        offer=offer,
+        troubles=errors,
+    )
     servers = factory.create_servers(folders, outcome)
     sentinels = [
         factory.create_sentinel(folders[name]) for name in members.SENTINELS if name in folders
     ]
     master = next(member for member in servers if member.at.port == watch.master.port)
     return Group(
-        servers, sentinels, master, addresses, links, password, site.path / layout.PASSWORD,
-        site.events, factory.stopping, watch, offer.server.path, specs.longest_script(request.spec),
-        outcome.data,
+        servers=servers, sentinels=sentinels, master=master, addresses=addresses, links=links, password=password, password_file=site.path / layout.PASSWORD,
+        events=site.events, stopping=factory.stopping, watch=watch, program=offer.server.path, longest_script=specs.longest_script(request.spec),
+        elected_for=outcome.data,
     )  # fmt: skip
 
 
@@ -248,8 +259,8 @@ class _MemberFactory:
         archived = self.request.archive is not None
         setup = ServerSetup(str(folder.path), LOOPBACK, port, self.password, archived=archived)
         return ReplicatedServer(
-            self.request.spec, self.offer.server, folder, setup, self.links, self.stopping,
-            self.watch, lambda copy: self.site.notify(OfMember(folder.path.name, copy)),
+            spec=self.request.spec, server=self.offer.server, folder=folder, setup=setup, sentinels=self.links, stopping=self.stopping,
+            watch=self.watch, on_kept=lambda copy: self.site.notify(OfMember(folder.path.name, copy)),
         )  # fmt: skip
 
     def _create_server_member(self, server: ReplicatedServer) -> Member:
@@ -310,9 +321,13 @@ class _MemberFactory:
         )
 
     def _create_member(self, folder: DataFolder, host: LocalHost, limits: Limits) -> Member:
-        description = deployment.describe(self.request, folder, self.offer, host.place.port, 0)
+        description = deployment.describe(
+            self.request, folder, self.offer, port=host.place.port, metrics_port=0
+        )
         description = structs.replace(description, password_required=True)
-        member = Member(folder.path.name, description, host, limits, self.site.events)
+        member = Member(
+            name=folder.path.name, at=description, host=host, limits=limits, events=self.site.events
+        )
         if error := self.troubles.get(member.name):
             member.trouble = error.code
         return member

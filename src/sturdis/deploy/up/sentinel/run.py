@@ -77,7 +77,13 @@ def up(request: UpRequest, notify: Notify) -> int:
             return groups.prepare(replace(request, promote=None), members_stack, site, why)
 
         with host.emitted(site.events.put):
-            return _Run(group, publication, request.command, site, elect).run()
+            return _Run(
+                group=group,
+                publication=publication,
+                command=request.command,
+                site=site,
+                elect=elect,
+            ).run()
 
 
 def _serialized(notify: Notify) -> Notify:

@@ -69,13 +69,13 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
             f"  {repair}"
         )
     yield Diagnosis(
-        "queues.abandoned",
-        Severity.MINOR,
-        "a large number of queues appear to be abandoned",
-        evidence,
-        "A queue's keys stay in Redis after close(). An application that creates a queue for "
+        id="queues.abandoned",
+        severity=Severity.MINOR,
+        what="a large number of queues appear to be abandoned",
+        seen=evidence,
+        why="A queue's keys stay in Redis after close(). An application that creates a queue for "
         "each order, user or request eventually fills memory with them.",
-        "\n".join((*steps, ONE_QUEUE)),
+        do="\n".join((*steps, ONE_QUEUE)),
     )
 
 

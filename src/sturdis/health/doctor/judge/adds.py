@@ -50,14 +50,14 @@ def _ignored(
         )
         supports_deduplication = releases.is_at_least(queue.after.release, releases.DEDUPLICATION)
         yield Diagnosis(
-            "jobs.ignored",
-            Severity.MINOR,
-            "new jobs are ignored because finished jobs have the same jobId",
-            f"{queue.name}: {len(ignored)} of the last {counted(len(adds), 'add')} used the jobId "
+            id="jobs.ignored",
+            severity=Severity.MINOR,
+            what="new jobs are ignored because finished jobs have the same jobId",
+            seen=f"{queue.name}: {len(ignored)} of the last {counted(len(adds), 'add')} used the jobId "
             f"of a finished job: {some(blocking_ids)}",
-            "As long as a completed or failed job with that jobId is stored, add() reports success "
+            why="As long as a completed or failed job with that jobId is stored, add() reports success "
             "but adds nothing.",
-            steps(
+            do=steps(
                 f"if these jobs should run again, remove the finished ones:\n  {remove}",
                 _free_ids(queue, commands) if has_more else "",
                 REMOVE_FINISHED

@@ -99,31 +99,31 @@ BLOCKS_FOR = (
 def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
     library = Library(of_connections(workers))
     return Diagnosis(
-        "workers.timeout",
-        Severity.SERIOUS,
-        "workers are disconnected during every blocking read",
-        f"{queue}: the blocking connection of {counted(len(workers), 'worker')} (at "
+        id="workers.timeout",
+        severity=Severity.SERIOUS,
+        what="workers are disconnected during every blocking read",
+        seen=f"{queue}: the blocking connection of {counted(len(workers), 'worker')} (at "
         f"{some({worker.host for worker in workers})}) was closed during its first read, and "
         f"reopened {lasting(seconds)} after the previous connection was opened. The workers' "
         "other connections stayed open",
-        f"{BLOCKS_FOR} If the client or a proxy has a shorter read timeout, it treats the "
+        why=f"{BLOCKS_FOR} If the client or a proxy has a shorter read timeout, it treats the "
         "connection as dead. The worker logs an error each time, and may pick up jobs late.",
-        f"{library.format_option_advice('socket_timeout')}\nIf you use a proxy, increase its timeout too",
+        do=f"{library.format_option_advice('socket_timeout')}\nIf you use a proxy, increase its timeout too",
     )
 
 
 def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
     library = Library(of_connections(workers))
     return Diagnosis(
-        "workers.timeout",
-        Severity.SERIOUS,
-        "workers time out on their blocking read before the server replies",
-        f"{queue}: {counted(len(workers), 'worker')} (at "
+        id="workers.timeout",
+        severity=Severity.SERIOUS,
+        what="workers time out on their blocking read before the server replies",
+        seen=f"{queue}: {counted(len(workers), 'worker')} (at "
         f"{some({worker.host for worker in workers})}) sent more commands while a blocking read "
         "was still pending",
-        f"{BLOCKS_FOR} With a shorter command timeout, the worker logs an error and starts a new "
+        why=f"{BLOCKS_FOR} With a shorter command timeout, the worker logs an error and starts a new "
         "read. The abandoned read consumes the signal for the next job, so that job starts late.",
-        library.format_option_advice("command_timeout"),
+        do=library.format_option_advice("command_timeout"),
     )
 
 

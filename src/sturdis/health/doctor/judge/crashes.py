@@ -61,13 +61,13 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
         causes.insert(0, "the application fails right after it starts the worker")
     ages = [job.started for job in history.active if job.started]
     return Diagnosis(
-        "workers.crashing",
-        Severity.CRITICAL,
-        "workers keep exiting and restarting",
-        f"{queue.name}: {sentences(*evidence)}",
-        "Starting more workers will not help until the crash is fixed. Interrupted jobs stall, and "
+        id="workers.crashing",
+        severity=Severity.CRITICAL,
+        what="workers keep exiting and restarting",
+        seen=f"{queue.name}: {sentences(*evidence)}",
+        why="Starting more workers will not help until the crash is fixed. Interrupted jobs stall, and "
         f"fail once they exceed maxStalledCount.\n{possible(causes)}",
-        steps(FIND_THE_CRASH, inspect_step),
+        do=steps(FIND_THE_CRASH, inspect_step),
         since=since(activity, max(ages, default=None)),
     )
 

@@ -140,13 +140,13 @@ def diagnose(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
 
 def _unsaved(contents: FolderSurvey) -> Diagnosis:
     return Diagnosis(
-        "persistence.appendonly",
-        Severity.SERIOUS,
-        "do not stop the server that uses this directory: it has data that exists only in memory",
-        forms.describe(contents),
-        "The server does not write an append-only file. Any data that has not been saved to a "
+        id="persistence.appendonly",
+        severity=Severity.SERIOUS,
+        what="do not stop the server that uses this directory: it has data that exists only in memory",
+        seen=forms.describe(contents),
+        why="The server does not write an append-only file. Any data that has not been saved to a "
         "file is lost when the server stops.",
-        forms.save_first(contents),
+        do=forms.save_first(contents),
         now=True,
     )
 
@@ -160,13 +160,13 @@ def _passed_over(contents: FolderSurvey) -> Iterator[Diagnosis]:
     if contents.server:
         precondition = f"process {contents.server.pid} has exited"
     yield Diagnosis(
-        "persistence.appendonly",
-        Severity.SERIOUS,
-        "a server started empty and ignored an existing snapshot",
-        f"{path} has {snapshot.keys} keys, but {guard.FOLDER} was created later with no keys",
-        "With appendonly yes, the server does not load snapshots. If it has save rules, its next "
+        id="persistence.appendonly",
+        severity=Severity.SERIOUS,
+        what="a server started empty and ignored an existing snapshot",
+        seen=f"{path} has {snapshot.keys} keys, but {guard.FOLDER} was created later with no keys",
+        why="With appendonly yes, the server does not load snapshots. If it has save rules, its next "
         "snapshot will overwrite this file.",
-        "keep a copy of the snapshot now:\n"
+        do="keep a copy of the snapshot now:\n"
         f"  {OldSnapshot(path, contents.find_unused_copy_path(snapshot.name)).backup_command}\n"
         f"To go back to the snapshot, make sure that {precondition}, then run:\n"
         f"  {forms.take_snapshot(contents, snapshot)}\n"
@@ -182,39 +182,39 @@ def _damaged(files: DataFiles, problem: LoadRefusal, commands: Commands) -> Diag
     evidence = f"{problem.what}. {capitalized(problem.why)} ({problem.code})"
     if files.is_live:
         return Diagnosis(
-            "aof.damaged",
-            Severity.SERIOUS,
-            "do not restart: the running server's append-only file is damaged",
-            evidence,
-            "The server does not read this file while it runs, so the data in memory is intact. "
+            id="aof.damaged",
+            severity=Severity.SERIOUS,
+            what="do not restart: the running server's append-only file is damaged",
+            seen=evidence,
+            why="The server does not read this file while it runs, so the data in memory is intact. "
             "But the next start would fail, and later writes would exist only in the part of the "
             "file after the damage. Zero bytes in the middle of the file are typical of a disk "
             "that filled up and then had space again.",
-            "rewrite the append-only file from memory now, before any restart. No data is lost:\n"
+            do="rewrite the append-only file from memory now, before any restart. No data is lost:\n"
             f"  {commands.redis('bgrewriteaof')}\n"
             f"If the server has already stopped, see what can be recovered:\n  {repair}",
         )
     return Diagnosis(
-        "aof.damaged",
-        Severity.CRITICAL,
-        "the append-only file is damaged",
-        evidence,
-        "A server will either refuse to load this file, or start and lose data. Running "
+        id="aof.damaged",
+        severity=Severity.CRITICAL,
+        what="the append-only file is damaged",
+        seen=evidence,
+        why="A server will either refuse to load this file, or start and lose data. Running "
         "redis-check-aof --fix would discard everything after the damage.",
-        f"see what can be recovered and what is lost:\n  {repair}",
+        do=f"see what can be recovered and what is lost:\n  {repair}",
     )
 
 
 def _torn(files: DataFiles) -> Iterator[Diagnosis]:
     if files.torn:
         yield Diagnosis(
-            "aof.torn",
-            Severity.MINOR,
-            "the append-only file ends in the middle of a write",
-            files.torn,
-            "The server was killed or lost power during a write. The incomplete write was never "
+            id="aof.torn",
+            severity=Severity.MINOR,
+            what="the append-only file ends in the middle of a write",
+            seen=files.torn,
+            why="The server was killed or lost power during a write. The incomplete write was never "
             "fully acknowledged. The next start truncates it and saves the removed bytes in cut/.",
-            "start the server, which truncates the incomplete write:\n"
+            do="start the server, which truncates the incomplete write:\n"
             f"  {PLAIN.sturdis('up', '--data', files.folder)}",
         )
 
@@ -226,13 +226,13 @@ def _wrong_bytes(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
             start = PLAIN.sturdis("up", "--data", files.folder)
             rewrite = f"start the server:\n  {start}\nThen, in another terminal, {rewrite}"
         yield Diagnosis(
-            "aof.wrong_byte",
-            Severity.MINOR,
-            "the append-only file has a corrupt byte between two values",
-            ", ".join(files.wrong_bytes),
-            "Servers skip this byte and load all the data. But the corruption points to a faulty "
+            id="aof.wrong_byte",
+            severity=Severity.MINOR,
+            what="the append-only file has a corrupt byte between two values",
+            seen=", ".join(files.wrong_bytes),
+            why="Servers skip this byte and load all the data. But the corruption points to a faulty "
             "disk, cable or memory, and a corrupt byte inside a value would not be detected.",
-            f"{rewrite}\nCheck the machine's system log for disk errors",
+            do=f"{rewrite}\nCheck the machine's system log for disk errors",
         )
 
 
@@ -246,12 +246,12 @@ def _stale(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
                 f"  {commands.redis('info', 'persistence')}\nThen "
             )
         yield Diagnosis(
-            "aof.stale",
-            Severity.MINOR,
-            "interrupted rewrites left temporary files behind",
-            f"{counted(len(files.stale), 'file')} ({human_bytes(files.stale_bytes)}): "
+            id="aof.stale",
+            severity=Severity.MINOR,
+            what="interrupted rewrites left temporary files behind",
+            seen=f"{counted(len(files.stale), 'file')} ({human_bytes(files.stale_bytes)}): "
             + ", ".join(paths),
-            "Redis does not remove these files, and they take up disk space that the next rewrite "
+            why="Redis does not remove these files, and they take up disk space that the next rewrite "
             "needs.",
-            f"{advice}run:\n  {shell_command('rm', *paths)}",
+            do=f"{advice}run:\n  {shell_command('rm', *paths)}",
         )

@@ -80,11 +80,17 @@ def obey(
     max_wait = queue.expected.allowed_wait
     is_explained = any(name.startswith(EXPLAINS_A_WAIT) for name in ids)
     if max_wait is not None and wait > max_wait and not is_explained:
-        yield _late(queue, wait, max_wait, activity, commands)
+        yield _late(queue, wait, max_wait, activity=activity, commands=commands)
     if queue.expected.tells_any_failure and ids.isdisjoint(EXPLAINS_A_FAILURE):
         failures = failures_of(queue)
         if ages := [failure.age for failure in failures if failure.age < HOUR]:
-            yield any_failure(queue, len(ages), min(ages), since(activity, max(ages)), commands)
+            yield any_failure(
+                queue,
+                jobs=len(ages),
+                age=min(ages),
+                began=since(activity, max(ages)),
+                commands=commands,
+            )
     yield from _absent(queue, activity, commands)
 
 
@@ -150,18 +156,18 @@ def _late(
     queue: QueueSamples, wait: float, max_wait: float, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
     return Diagnosis(
-        "queue.backlog",
-        Severity.SERIOUS,
-        "jobs are waiting longer than expected",
-        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the oldest for {lasting(wait)}. "
+        id="queue.backlog",
+        severity=Severity.SERIOUS,
+        what="jobs are waiting longer than expected",
+        seen=f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the oldest for {lasting(wait)}. "
         f"The queue's rule allows {lasting(max_wait)}",
-        possible(
+        why=possible(
             (
                 "there are too few workers, or they are too slow",
                 "a rate limit or concurrency limit is holding jobs back",
             )
         ),
-        f"check the queue's workers and limits:\n  {queue_task(commands, 'show', queue.queue)}",
+        do=f"check the queue's workers and limits:\n  {queue_task(commands, 'show', queue.queue)}",
         since=since(activity, wait - max_wait),
     )
 
@@ -171,13 +177,13 @@ def any_failure(
 ) -> Diagnosis:
     """Report failures in a queue that allows none. `age` is the age of the latest failure."""
     return Diagnosis(
-        "jobs.failed",
-        Severity.SERIOUS,
-        "a job failed after all attempts",
-        f"{queue.name}: {counted(jobs, 'job')} failed, most recently {lasting(age)} ago",
-        "The queue's rule does not allow any failed jobs. A job that has used all its attempts "
+        id="jobs.failed",
+        severity=Severity.SERIOUS,
+        what="a job failed after all attempts",
+        seen=f"{queue.name}: {counted(jobs, 'job')} failed, most recently {lasting(age)} ago",
+        why="The queue's rule does not allow any failed jobs. A job that has used all its attempts "
         "is not retried automatically.",
-        failure_advice(queue, commands),
+        do=failure_advice(queue, commands),
         since=began,
     )
 
@@ -197,7 +203,13 @@ def _absent(
     for name, interval in queue.expected.runs_every.items():
         elapsed, is_exact = _time_without(queue.history or History(), name)
         if elapsed > interval:
-            finding = no_run(queue, name, elapsed, since(activity, elapsed - interval), commands)
+            finding = no_run(
+                queue,
+                name,
+                silence=elapsed,
+                began=since(activity, elapsed - interval),
+                commands=commands,
+            )
             yield with_spelling(finding, name, _job_names(queue.history or History()))
         elif not is_exact:
             yield (
@@ -260,13 +272,13 @@ def no_run(
         "the job was renamed",
     )
     return Diagnosis(
-        "jobs.absent",
-        Severity.SERIOUS,
-        "a job has not run as often as expected",
-        f"{queue.name}: no {job_named(name)} has completed for {lasting(silence)}. The queue's "
+        id="jobs.absent",
+        severity=Severity.SERIOUS,
+        what="a job has not run as often as expected",
+        seen=f"{queue.name}: no {job_named(name)} has completed for {lasting(silence)}. The queue's "
         f"rule expects a run every {lasting(queue.expected.runs_every[name])}",
-        possible(causes),
-        f"check the queue's schedulers and jobs:\n  {queue_task(commands, 'show', queue.queue)}",
+        why=possible(causes),
+        do=f"check the queue's schedulers and jobs:\n  {queue_task(commands, 'show', queue.queue)}",
         since=began,
         subjects=(job_named(name),),
     )

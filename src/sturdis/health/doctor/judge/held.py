@@ -62,12 +62,12 @@ def _stalled(
     elif activity.get_workers(queue.queue) or activity.has_unnamed_clients:
         causes.append("the worker's event loop is blocked")
     yield Diagnosis(
-        "jobs.stalled",
-        severity,
-        "active jobs have lost their lock",
-        evidence,
-        f"{why}\n{possible(causes)}",
-        NOT_NOW if memory.is_full(activity) else advice,
+        id="jobs.stalled",
+        severity=severity,
+        what="active jobs have lost their lock",
+        seen=evidence,
+        why=f"{why}\n{possible(causes)}",
+        do=NOT_NOW if memory.is_full(activity) else advice,
         now=True,
     )
 
@@ -206,14 +206,14 @@ def _locked(
     option_advice = library_of(queue, activity).format_option_advice("shorter_lock")
     worker_note = "Every current worker connected after these jobs were picked up"
     yield Diagnosis(
-        "jobs.locked",
-        Severity.SERIOUS,
-        "active jobs are locked by a worker that appears to be gone",
-        f"{evidence}. {worker_note if named_workers else 'No worker is connected'}",
-        "A job is not considered stalled until its lock expires, so a long lockDuration delays "
+        id="jobs.locked",
+        severity=Severity.SERIOUS,
+        what="active jobs are locked by a worker that appears to be gone",
+        seen=f"{evidence}. {worker_note if named_workers else 'No worker is connected'}",
+        why="A job is not considered stalled until its lock expires, so a long lockDuration delays "
         "recovery after a crash or restart. Sturdis cannot tell a replaced worker from a "
         "worker that only reconnected.",
-        "only if the original worker is gone, delete the locks so that another worker can run "
+        do="only if the original worker is gone, delete the locks so that another worker can run "
         "the jobs (otherwise they will run twice):\n"
         f"  {unlock}\n"
         f"{capitalized(option_advice)}",
@@ -236,15 +236,15 @@ def _postponed(
             "the existing jobs"
         )
     yield Diagnosis(
-        "jobs.postponed",
-        Severity.SERIOUS,
-        "delayed jobs are due decades from now",
-        f"{queue.name}: {len(jobs)} of {counted(len(history.delayed), 'sampled delayed job')} "
+        id="jobs.postponed",
+        severity=Severity.SERIOUS,
+        what="delayed jobs are due decades from now",
+        seen=f"{queue.name}: {len(jobs)} of {counted(len(history.delayed), 'sampled delayed job')} "
         f"will not run for at least {years:.0f} years ({some(job.id for job in jobs)})",
-        "The delay option is a number of milliseconds from now. Passing a timestamp instead "
+        why="The delay option is a number of milliseconds from now. Passing a timestamp instead "
         "delays the job by the time elapsed since 1970. This is not a problem if you use a "
         "very long delay on purpose, to hold jobs until you promote them.",
-        f"{fix}\nTo run the first of these jobs now, promote it:\n  {promote}",
+        do=f"{fix}\nTo run the first of these jobs now, promote it:\n  {promote}",
         since=since(activity, max(job.added or 0 for job in jobs) or None),
     )
 
@@ -265,12 +265,12 @@ def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterat
         skew = -min((age for age in ages if age is not None), default=0)
         if skew > CLOCK_SECONDS:
             yield Diagnosis(
-                "clients.clock",
-                Severity.MINOR,
-                f"a {role}'s clock is ahead of the server's",
-                f"{queue.name}: a {role} wrote a timestamp that is {lasting(skew)} in the future",
-                f"{effect}, unless the server's clock is wrong instead.",
-                "synchronize the clocks of your producers, workers and Redis server with NTP\n"
+                id="clients.clock",
+                severity=Severity.MINOR,
+                what=f"a {role}'s clock is ahead of the server's",
+                seen=f"{queue.name}: a {role} wrote a timestamp that is {lasting(skew)} in the future",
+                why=f"{effect}, unless the server's clock is wrong instead.",
+                do="synchronize the clocks of your producers, workers and Redis server with NTP\n"
                 "Check the server's clock:\n"
                 f"  {commands.redis('time')}",
                 now=True,
@@ -283,15 +283,15 @@ def _expiring(queue: QueueSamples, history: History, commands: Commands) -> Iter
         return
     first = min(jobs, key=lambda job: job.expiry or 0)
     yield Diagnosis(
-        "jobs.expiring",
-        Severity.SERIOUS,
-        "unfinished jobs have a TTL and will lose their data",
-        f"{queue.name}: a TTL is set on {len(jobs)} of "
+        id="jobs.expiring",
+        severity=Severity.SERIOUS,
+        what="unfinished jobs have a TTL and will lose their data",
+        seen=f"{queue.name}: a TTL is set on {len(jobs)} of "
         f"{counted(len(history.pending), 'sampled job')}. Job {printable(first.id)} expires in "
         f"{lasting(first.expiry or 0)}",
-        "BullMQ never sets a TTL on jobs, so another client set it. When the key expires, the "
+        why="BullMQ never sets a TTL on jobs, so another client set it. When the key expires, the "
         "job's data is deleted but its ID stays in the queue.",
-        "remove the TTL to keep this job:\n"
+        do="remove the TTL to keep this job:\n"
         f"  {on_key(commands, queue.queue, 'persist', first.id)}\n"
         "Use removeOnComplete and removeOnFail instead of EXPIRE",
     )

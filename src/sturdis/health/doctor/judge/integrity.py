@@ -55,7 +55,13 @@ def report(problem: Problem, commands: Commands) -> Diagnosis | str:
     name, severity, what = DIAGNOSES[problem.kind]
     advice = "\n".join((*steps[:1], *map(capitalized, steps[1:])))
     return Diagnosis(
-        name, severity, what, evidence, problem.effect, advice, kind=problem.kind.value
+        id=name,
+        severity=severity,
+        what=what,
+        seen=evidence,
+        why=problem.effect,
+        do=advice,
+        kind=problem.kind.value,
     )
 
 
@@ -159,7 +165,17 @@ def blocked_schedulers(
     evidence = f"{queue.queue}: no next job for {listed(sorted(names), SHOWN)}"
     evidence += f". Unfinished jobs that are not in any state: {listed(jobs, SHOWN)}"
     name, severity, what = DIAGNOSES[Kind.SCHEDULER_DEAD]
-    return [Diagnosis(name, severity, what, evidence, why, advice, kind=stopped.kind.value)], others
+    return [
+        Diagnosis(
+            id=name,
+            severity=severity,
+            what=what,
+            seen=evidence,
+            why=why,
+            do=advice,
+            kind=stopped.kind.value,
+        )
+    ], others
 
 
 def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
@@ -207,12 +223,12 @@ def idle_groups(
         evidence += f". {counted(maxed, 'group is', 'groups are')} marked as maxed"
         causes.append("a group's active job count was not decremented when a job finished")
     yield Diagnosis(
-        "groups.idle",
-        SERIOUS,
-        "jobs are waiting in BullMQ Pro groups",
-        evidence,
-        f"{problem.effect}\n{possible(causes)}",
-        "make sure that a worker is running, and call queue.getGroups() to see the status of "
+        id="groups.idle",
+        severity=SERIOUS,
+        what="jobs are waiting in BullMQ Pro groups",
+        seen=evidence,
+        why=f"{problem.effect}\n{possible(causes)}",
+        do="make sure that a worker is running, and call queue.getGroups() to see the status of "
         "each group\n"
         "Count the jobs in groups:\n"
         f"  {queue_task(commands, 'check', queue.queue)}",

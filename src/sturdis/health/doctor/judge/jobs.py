@@ -262,14 +262,16 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
     if not has_wrong_key:
         causes.append("the scripts belong to another application")
     yield Diagnosis(
-        "scripts.failing",
-        Severity.SERIOUS if after > before else Severity.MINOR,
-        "Lua scripts are failing on the server" if after > before else "Lua scripts failed earlier",
-        f"{counted(after, 'script call')} failed since the server started, "
+        id="scripts.failing",
+        severity=Severity.SERIOUS if after > before else Severity.MINOR,
+        what="Lua scripts are failing on the server"
+        if after > before
+        else "Lua scripts failed earlier",
+        seen=f"{counted(after, 'script call')} failed since the server started, "
         f"{max(0, after - before):,} of them during a {activity.seconds:.1f}s sample",
-        "When a script fails, its job is not added, picked up or finished, and the worker may "
+        why="When a script fails, its job is not added, picked up or finished, and the worker may "
         f"exit.\n{possible(causes)}",
-        steps(
+        do=steps(
             f"look for keys with the wrong type:\n  {commands.sturdis('queues check')}",
             "look for the error message in the logs of your workers and producers",
             "use the same version of BullMQ everywhere",
@@ -315,14 +317,14 @@ def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         "repeatable jobs" if is_bull else "job schedulers (upsertJobScheduler) or repeatable jobs"
     )
     yield Diagnosis(
-        "keys.flushed",
-        Severity.SERIOUS,
-        "a client emptied a database",
-        evidence,
-        "A flush deletes all jobs and schedulers. The server does not record when it happened, or "
+        id="keys.flushed",
+        severity=Severity.SERIOUS,
+        what="a client emptied a database",
+        seen=evidence,
+        why="A flush deletes all jobs and schedulers. The server does not record when it happened, or "
         "in which database. The reset() or clear() method of a cache library often does this. So "
         "does a restore with --replace, in which case nothing is wrong.",
-        steps(
+        do=steps(
             "move caches to another server, or deny FLUSHALL and FLUSHDB to their user",
             f"restart the application that adds your {schedules}. No scheduled job runs until it "
             "adds them again",
@@ -344,13 +346,13 @@ def _counter(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
     )
     advance = on_key(commands, queue.queue, "incrby", "id", str(lag + SPARE_IDS))
     yield Diagnosis(
-        "ids.behind",
-        Severity.CRITICAL,
-        "new jobs will overwrite existing jobs",
-        f"{queue.name}: the ID counter is at {queue.after.counter}, but a job has the ID {highest}",
-        "The counter will assign IDs that are already in use, and each new job will replace the "
+        id="ids.behind",
+        severity=Severity.CRITICAL,
+        what="new jobs will overwrite existing jobs",
+        seen=f"{queue.name}: the ID counter is at {queue.after.counter}, but a job has the ID {highest}",
+        why="The counter will assign IDs that are already in use, and each new job will replace the "
         f"data of an existing job.\n{possible(causes)}",
-        f"advance the counter:\n  {advance}",
+        do=f"advance the counter:\n  {advance}",
         kind=Kind.COUNTER_BEHIND.value,
     )
 
@@ -366,24 +368,24 @@ def _misplaced(
         if library_of(queue, activity).may_be_ioredis:
             causes.append("the ioredis keyPrefix option stored the hash under another key")
         yield Diagnosis(
-            "jobs.missing",
-            Severity.SERIOUS,
-            "queued jobs have no data",
-            f"{queue.name}: {counted(len(ids), 'ID has', 'IDs have')} no job hash: {some(ids)}",
-            f"A worker that picks up such a job cannot finish it.\n{possible(causes)}",
-            fix,
+            id="jobs.missing",
+            severity=Severity.SERIOUS,
+            what="queued jobs have no data",
+            seen=f"{queue.name}: {counted(len(ids), 'ID has', 'IDs have')} no job hash: {some(ids)}",
+            why=f"A worker that picks up such a job cannot finish it.\n{possible(causes)}",
+            do=fix,
             kind=Kind.JOB_MISSING.value,
         )
     if ids := queue.before.twice & queue.after.twice:
         causes = ["the ID counter was set back", "the job's data was lost, and its ID added again"]
         yield Diagnosis(
-            "jobs.twice",
-            Severity.SERIOUS,
-            "jobs are listed twice",
-            f"{queue.name}: {counted(len(ids), 'ID is', 'IDs are')} in the waiting or active list "
+            id="jobs.twice",
+            severity=Severity.SERIOUS,
+            what="jobs are listed twice",
+            seen=f"{queue.name}: {counted(len(ids), 'ID is', 'IDs are')} in the waiting or active list "
             f"more than once: {some(ids)}",
-            f"Such a job runs twice.\n{possible(causes)}",
-            fix,
+            why=f"Such a job runs twice.\n{possible(causes)}",
+            do=fix,
             kind=Kind.JOB_TWICE.value,
         )
 
@@ -393,12 +395,12 @@ def _legacy(queue: QueueSamples) -> Iterator[Diagnosis]:
         return
     examples = ", ".join(map(printable, queue.after.legacy[:2]))
     yield Diagnosis(
-        "repeat.legacy",
-        Severity.MINOR,
-        "repeatable jobs use the format of an older BullMQ version",
-        f"{queue.name}: {counted(len(queue.after.legacy), 'repeatable job')}, such as {examples}",
-        'BullMQ 6 rejects them with "Legacy repeatable job metadata is not supported".',
-        "before you upgrade to BullMQ 6, use BullMQ 5.16 or later to call "
+        id="repeat.legacy",
+        severity=Severity.MINOR,
+        what="repeatable jobs use the format of an older BullMQ version",
+        seen=f"{queue.name}: {counted(len(queue.after.legacy), 'repeatable job')}, such as {examples}",
+        why='BullMQ 6 rejects them with "Legacy repeatable job metadata is not supported".',
+        do="before you upgrade to BullMQ 6, use BullMQ 5.16 or later to call "
         "queue.upsertJobScheduler() for each of them, and then queue.removeRepeatableByKey()",
     )
 

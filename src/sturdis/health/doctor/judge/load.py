@@ -203,13 +203,13 @@ def _limiter_load(
     if cpu_share(load) < COSTLY_SHARE:
         return evidence
     return Diagnosis(
-        "load.costly",
-        Severity.SERIOUS,
-        "a rate limiter is causing high server load",
-        evidence,
-        "This limiter does not pause the workers. They pick up every waiting job as fast as they "
+        id="load.costly",
+        severity=Severity.SERIOUS,
+        what="a rate limiter is causing high server load",
+        seen=evidence,
+        why="This limiter does not pause the workers. They pick up every waiting job as fast as they "
         "can, only to delay it, and every worker is notified of each delayed job.",
-        "add jobs in smaller batches, or upgrade to BullMQ 3 or later, where rate-limited jobs "
+        do="add jobs in smaller batches, or upgrade to BullMQ 3 or later, where rate-limited jobs "
         "stay in the waiting state\n"
         "Run only as many workers as the allowed rate needs. Extra workers only add load",
     ).with_queue(queue.queue)
@@ -249,15 +249,15 @@ def _spinning(load: Load, costs: Mapping[str, Usage], activity: ServerActivity) 
         "a worker's clock is ahead, or incompatible library versions share the queue",
     )
     diagnosis = Diagnosis(
-        "load.polling",
-        Severity.SERIOUS if cpu_share(load) >= BUSY_SHARE else Severity.MINOR,
-        "workers are polling for jobs in a tight loop",
-        f"{rate:.0f} requests per second found no job, and the server used {cpu_share(load):.0%} "
+        id="load.polling",
+        severity=Severity.SERIOUS if cpu_share(load) >= BUSY_SHARE else Severity.MINOR,
+        what="workers are polling for jobs in a tight loop",
+        seen=f"{rate:.0f} requests per second found no job, and the server used {cpu_share(load):.0%} "
         f"of a CPU core. The workers of {some(map(str, polling_queues)) or 'at least one queue'} wait "
         "less than a second between requests",
-        "An idle worker normally polls every 5s, because a new job wakes it immediately.\n"
+        why="An idle worker normally polls every 5s, because a new job wakes it immediately.\n"
         f"{possible(causes)}",
-        "remove the drainDelay option, or set it to 5 or more\n"
+        do="remove the drainDelay option, or set it to 5 or more\n"
         f"{OTHERWISE}\n"
         "Synchronize the workers' clocks, and run the same library version everywhere",
     )
@@ -301,7 +301,11 @@ def _costly(
             "search"
         )
     return _diagnosis(
-        "expensive commands are causing high server load", evidence, feature, queue, commands
+        what="expensive commands are causing high server load",
+        evidence=evidence,
+        feature=feature,
+        queue=queue,
+        commands=commands,
     )
 
 
@@ -339,7 +343,9 @@ def _diagnosis(
             "\nCheck how many jobs the queue has in each state:\n"
             f"  {queue_task(commands, 'show', queue)}"
         )
-    diagnosis = Diagnosis("load.costly", Severity.SERIOUS, what, evidence, why, advice)
+    diagnosis = Diagnosis(
+        id="load.costly", severity=Severity.SERIOUS, what=what, seen=evidence, why=why, do=advice
+    )
     return diagnosis if queue is None else diagnosis.with_queue(queue)
 
 
@@ -368,7 +374,11 @@ def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Itera
             f"which took {worst.seconds:.1f}s"
         )
         diagnosis = _diagnosis(
-            "slow commands are blocking the server", evidence, feature, queue, commands
+            what="slow commands are blocking the server",
+            evidence=evidence,
+            feature=feature,
+            queue=queue,
+            commands=commands,
         )
         # Treat recurring commands as resolved only after a pause as long as the whole series.
         if entries[0].age > max(QUIET_SECONDS, entries[-1].age - entries[0].age):

@@ -214,14 +214,14 @@ def _fragmented(
         enable = commands.redis("config", "set", "activedefrag", "yes")
         defragment += f"active defragmentation:\n  {enable}"
     yield Diagnosis(
-        "memory.fragmented",
-        Severity.MINOR,
-        "memory fragmentation is high",
-        f"the process holds {human_bytes(resident)} of resident memory, but uses only "
+        id="memory.fragmented",
+        severity=Severity.MINOR,
+        what="memory fragmentation is high",
+        seen=f"the process holds {human_bytes(resident)} of resident memory, but uses only "
         f"{human_bytes(used)}",
-        "The kernel counts resident memory, so the container may reach its memory limit before "
+        why="The kernel counts resident memory, so the container may reach its memory limit before "
         "Redis reaches maxmemory.",
-        f"release unused memory:\n  {commands.redis('memory', 'purge')}\n{defragment}",
+        do=f"release unused memory:\n  {commands.redis('memory', 'purge')}\n{defragment}",
     )
 
 
@@ -231,13 +231,13 @@ def _buffers(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     if size < BUFFERS_BYTES or (limit and 100 * size < BUFFERS_PERCENT * limit):
         return
     yield Diagnosis(
-        "memory.buffers",
-        Severity.SERIOUS,
-        "client buffers are using a lot of memory",
-        f"client buffers use {human_bytes(size)} (maxmemory is "
+        id="memory.buffers",
+        severity=Severity.SERIOUS,
+        what="client buffers are using a lot of memory",
+        seen=f"client buffers use {human_bytes(size)} (maxmemory is "
         f"{human_bytes(limit) if limit else 'not set'})",
-        "Client buffers count toward maxmemory, so replies that clients have not read leave "
+        why="Client buffers count toward maxmemory, so replies that clients have not read leave "
         "less memory for jobs.",
-        "find the clients with the highest tot-mem and omem values:\n"
+        do="find the clients with the highest tot-mem and omem values:\n"
         f"  {commands.redis('client', 'list')}",
     )

@@ -141,15 +141,15 @@ def _not_finished(
     )
     library = library_of(queue, None)
     yield Diagnosis(
-        "jobs.moved",
-        Severity.MINOR,
-        "workers cannot finish jobs because they no longer hold the lock",
-        f"{queue.name}: {counted(len(jobs), 'sampled job has', 'sampled jobs have')} a lock "
+        id="jobs.moved",
+        severity=Severity.MINOR,
+        what="workers cannot finish jobs because they no longer hold the lock",
+        seen=f"{queue.name}: {counted(len(jobs), 'sampled job has', 'sampled jobs have')} a lock "
         f"error ({some(job.id for job in jobs)}). Example: {printable(jobs[0].error)}",
-        "A worker needs a job's lock to mark the job as completed or failed when the processor "
+        why="A worker needs a job's lock to mark the job as completed or failed when the processor "
         "returns.\n"
         f"{possible(causes)}",
-        f"{library.format_option_advice('own_moves')}\n"
+        do=f"{library.format_option_advice('own_moves')}\n"
         f"{OTHERWISE}\n"
         f"{capitalized(library.format_option_advice('lock_duration'))}",
         since=started_at,

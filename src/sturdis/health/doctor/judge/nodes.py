@@ -141,16 +141,16 @@ def _hung(
             f"if they have not reconnected within {RECONNECT_SECONDS}s, {advice}",
         )
     return Diagnosis(
-        "clients.hung",
-        severity,
-        f"workers have not reconnected since node {node} went down",
-        evidence,
-        (
+        id="clients.hung",
+        severity=severity,
+        what=f"workers have not reconnected since node {node} went down",
+        seen=evidence,
+        why=(
             "Unless the workers were running on that node, they are still waiting on their old "
             "connections to it. A crashed node does not close its connections, so workers and "
             "producers hang for up to 15 minutes without logging an error."
         ),
-        f"{advice}\nTo prevent this in the future, set proxy.everyNode: true in sturdis.yaml\n"
+        do=f"{advice}\nTo prevent this in the future, set proxy.everyNode: true in sturdis.yaml\n"
         + library_of(queues[0], activity).format_option_advice("dead_connections"),
     )
 
@@ -168,28 +168,28 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
     name, pod = node["metadata"]["name"], _pod_name(deployment)
     if deployment.answers is True:
         return Diagnosis(
-            "node.kubelet",
-            Severity.SERIOUS,
-            f"node {name} has stopped reporting, but pod {pod} on it still responds",
-            f"{silent_since(deployment, node)}. The pod responds through the API server",
-            (
+            id="node.kubelet",
+            severity=Severity.SERIOUS,
+            what=f"node {name} has stopped reporting, but pod {pod} on it still responds",
+            seen=f"{silent_since(deployment, node)}. The pod responds through the API server",
+            why=(
                 "The machine is running, but its kubelet is down or cannot reach the API server. "
                 "If the pod exits, it will not be restarted. The Service may also have stopped "
                 "routing traffic to the pod."
             ),
-            f"restart the kubelet on {name}. Do not mark the node as powered off",
+            do=f"restart the kubelet on {name}. Do not mark the node as powered off",
         )
     what = f"node {name} has stopped reporting, and pod {pod} is stuck on it"
     move_command = deployment.commands.sturdis("doctor", "--node-is-off", name)
     evidence = _evidence(deployment, node)
     if is_declared(node):
         return Diagnosis(
-            "node.silent",
-            Severity.CRITICAL,
-            what,
-            f"{evidence}. The node is marked as powered off",
-            "The node has the out-of-service taint, but the pod has not been moved yet.",
-            f"finish moving the pod, and wait until it is ready:\n  {move_command}",
+            id="node.silent",
+            severity=Severity.CRITICAL,
+            what=what,
+            seen=f"{evidence}. The node is marked as powered off",
+            why="The node has the out-of-service taint, but the pod has not been moved yet.",
+            do=f"finish moving the pod, and wait until it is ready:\n  {move_command}",
         )
     why = "Kubernetes does not move the pod automatically."
     if deployment.state.pod and deployment.state.pod["metadata"].get("deletionTimestamp"):
@@ -198,12 +198,12 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
             f"replaces it within a minute if its {longhorn.POLICY} setting allows that."
         )
     return Diagnosis(
-        "node.silent",
-        Severity.CRITICAL,
-        what,
-        evidence,
-        f"{why} {TWO_WRITERS}",
-        f"{CHECK_MACHINE}\nOnly if it is powered off, move the pod to another node:\n  {move_command}\n"
+        id="node.silent",
+        severity=Severity.CRITICAL,
+        what=what,
+        seen=evidence,
+        why=f"{why} {TWO_WRITERS}",
+        do=f"{CHECK_MACHINE}\nOnly if it is powered off, move the pod to another node:\n  {move_command}\n"
         "If the machine is running, fix its network instead. The pod then continues on that node",
     )
 
@@ -223,12 +223,12 @@ def _unreachable(deployment: DeploymentFacts, name: str) -> Diagnosis:
         "only the node's kubelet is down or unreachable, and the server is still running",
     )
     return Diagnosis(
-        "node.unreachable",
-        Severity.SERIOUS,
-        f"node {name} is not responding, so pod {_pod_name(deployment)} cannot be checked",
-        f"the API server responds, but cannot reach the node's kubelet: {deployment.kubelet_error}",
-        possible(causes),
-        f"{CHECK_MACHINE}\nCheck again in a minute. If the node has stopped reporting by then, "
+        id="node.unreachable",
+        severity=Severity.SERIOUS,
+        what=f"node {name} is not responding, so pod {_pod_name(deployment)} cannot be checked",
+        seen=f"the API server responds, but cannot reach the node's kubelet: {deployment.kubelet_error}",
+        why=possible(causes),
+        do=f"{CHECK_MACHINE}\nCheck again in a minute. If the node has stopped reporting by then, "
         f"this shows how to move the pod:\n  {deployment.commands.sturdis('doctor')}\n"
         "If the node is still reporting, allow traffic from the API server to its kubelet "
         "(port 10250)",
@@ -238,26 +238,26 @@ def _unreachable(deployment: DeploymentFacts, name: str) -> Diagnosis:
 def _unwell(node: Manifest) -> Diagnosis:
     name, condition = node["metadata"]["name"], readiness(node)
     return Diagnosis(
-        "node.unwell",
-        Severity.SERIOUS,
-        f"node {name} reports that it is not ready",
-        (
+        id="node.unwell",
+        severity=Severity.SERIOUS,
+        what=f"node {name} reports that it is not ready",
+        seen=(
             f"not ready since {condition.get('lastTransitionTime')} ({condition.get('reason')}): "
             f"{condition.get('message')}"
         ),
-        "The kubelet is still reporting, so the machine is up. Its pods may still be running.",
-        f"fix the problem that {name} reports. Check its container runtime, disk and network",
+        why="The kubelet is still reporting, so the machine is up. Its pods may still be running.",
+        do=f"fix the problem that {name} reports. Check its container runtime, disk and network",
     )
 
 
 def _returned(deployment: DeploymentFacts, name: str) -> Diagnosis:
     return Diagnosis(
-        "node.returned",
-        Severity.MINOR,
-        f"node {name} is back online, but is still marked as powered off",
-        f"the node is Ready, and has the taint {OUT_OF_SERVICE}",
-        "No pods can run on the node until the taint is removed.",
-        f"remove the taint:\n  {deployment.commands.sturdis('doctor', '--node-returned', name)}",
+        id="node.returned",
+        severity=Severity.MINOR,
+        what=f"node {name} is back online, but is still marked as powered off",
+        seen=f"the node is Ready, and has the taint {OUT_OF_SERVICE}",
+        why="No pods can run on the node until the taint is removed.",
+        do=f"remove the taint:\n  {deployment.commands.sturdis('doctor', '--node-returned', name)}",
     )
 
 
@@ -397,17 +397,17 @@ def off(
         name, why = _pod_name(deployment), deployment.answers.reason
         warnings = (f"could not check pod {name}, so it may still be running: {why}",)
     return NodeOffPlan(
-        named.name,
-        deployment.target,
-        is_declared(node),
-        _pod_name(deployment),
-        pod["metadata"]["uid"] if pod and is_pod_on_node else None,
-        _evidence(deployment, node),
-        named.pods,
-        seconds,
-        deployment.commands,
-        warnings,
-        RESTART_CLIENTS if clients_hang else "",
+        node=named.name,
+        target=deployment.target,
+        is_declared=is_declared(node),
+        pod_name=_pod_name(deployment),
+        pod_uid=pod["metadata"]["uid"] if pod and is_pod_on_node else None,
+        evidence=_evidence(deployment, node),
+        pods=named.pods,
+        seconds=seconds,
+        commands=deployment.commands,
+        warnings=warnings,
+        clients=RESTART_CLIENTS if clients_hang else "",
     )
 
 

@@ -63,12 +63,12 @@ def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
         "workers keep losing their connection",
     )
     yield Diagnosis(
-        "clients.churn",
-        Severity.MINOR,
-        "clients reconnect constantly",
-        f"{reconnects:,} connections were closed and reopened in {activity.seconds:.1f}s",
-        f"Each connection costs a handshake, which is expensive with TLS.\n{possible(causes)}",
-        steps(
+        id="clients.churn",
+        severity=Severity.MINOR,
+        what="clients reconnect constantly",
+        seen=f"{reconnects:,} connections were closed and reopened in {activity.seconds:.1f}s",
+        why=f"Each connection costs a handshake, which is expensive with TLS.\n{possible(causes)}",
+        do=steps(
             f"find the new connections, which have age=0:\n  {commands.redis('client', 'list')}",
             ONE_QUEUE,
         ),
@@ -94,14 +94,14 @@ def _leak(clients: Sequence[Client]) -> Iterator[Diagnosis]:
         if count < LEAKED:
             return
         yield Diagnosis(
-            "clients.leak",
-            Severity.MINOR,
-            "one host holds many idle connections",
-            f"{count:,} of {len(clients):,} connections are from {host}, have no name, and have "
+            id="clients.leak",
+            severity=Severity.MINOR,
+            what="one host holds many idle connections",
+            seen=f"{count:,} of {len(clients):,} connections are from {host}, have no name, and have "
             f"been idle for at least {LEAK_IDLE}s",
-            "BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
+            why="BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
             "growing, an application creates a Queue for each request and never closes it.",
-            steps(
+            do=steps(
                 ONE_QUEUE,
                 "until then, restart that application. Do not use the server's `timeout` setting, "
                 "because it would disconnect workers too",
@@ -119,13 +119,13 @@ def _unread(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis
     behavior = "is running MONITOR" if MONITOR in worst.flags else "is not reading its replies"
     name = f" ({printable(worst.name)})" if worst.name else ""
     yield Diagnosis(
-        "clients.slow",
-        Severity.SERIOUS if worst.pending >= UNREAD else Severity.MINOR,
-        "a client makes the server buffer replies",
-        f"the client at {worst.address}{name} {behavior}. The server has buffered "
+        id="clients.slow",
+        severity=Severity.SERIOUS if worst.pending >= UNREAD else Severity.MINOR,
+        what="a client makes the server buffer replies",
+        seen=f"the client at {worst.address}{name} {behavior}. The server has buffered "
         f"{human_bytes(worst.pending)} for it",
-        "Unread replies stay in the server's memory, which leaves less room for jobs.",
-        f"disconnect the client:\n  {commands.redis('client', 'kill', 'addr', worst.address)}",
+        why="Unread replies stay in the server's memory, which leaves less room for jobs.",
+        do=f"disconnect the client:\n  {commands.redis('client', 'kill', 'addr', worst.address)}",
     )
 
 
@@ -138,15 +138,15 @@ def _nameless(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnos
         for client in unnamed_workers
     )
     yield Diagnosis(
-        "clients.contract",
-        Severity.MINOR,
-        "worker connections have no name",
-        f"{counted(len(unnamed_workers), 'unnamed connection')}: "
+        id="clients.contract",
+        severity=Severity.MINOR,
+        what="worker connections have no name",
+        seen=f"{counted(len(unnamed_workers), 'unnamed connection')}: "
         + ", ".join(f"{count} in {kind}" for kind, count in kinds.most_common(2)),
-        "BullMQ names its workers' connections, so that they can be counted for each queue. "
+        why="BullMQ names its workers' connections, so that they can be counted for each queue. "
         "Without names, no tool can see whether a queue has workers. Connections are unnamed with "
         "Bull 3, with a client that does not send CLIENT SETNAME, or if an ACL denies it.",
-        steps(
+        do=steps(
             f"find out where the connections come from:\n  {commands.redis('client', 'list')}",
             "if an ACL applies to them, allow +client|setname",
             "let the library open its own connections",

@@ -122,7 +122,7 @@ def diagnose(
     history = queue.history or History()
     failures = failures_of(queue)
     library_findings = [
-        *_stalling(queue, history, failures, activity, commands),
+        *_stalling(queue, history, failures, activity=activity, commands=commands),
         *_known(queue, failures, activity, commands),
     ]
     fault_ages = [*_stalls(history).values()]
@@ -318,12 +318,12 @@ def _stalling(
         facts = facts or ["replaced"]
     causes, key_evidence = likely_causes(kinds.load()["stalled"], facts)
     yield Diagnosis(
-        "jobs.stalling",
-        Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
-        "jobs fail because they stall" if failed else "jobs stall and run again",
-        sentences(evidence, *key_evidence),
-        f"{STALLING}\n{explanation(causes, facts)}",
-        library.format_advice(
+        id="jobs.stalling",
+        severity=Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
+        what="jobs fail because they stall" if failed else "jobs stall and run again",
+        seen=sentences(evidence, *key_evidence),
+        why=f"{STALLING}\n{explanation(causes, facts)}",
+        do=library.format_advice(
             causes, *([_retry_stalled(queue, failed, commands)] if failed else ())
         ),
         since=since(activity, max(stalls.values())),
@@ -396,13 +396,15 @@ def _known(
         if matches := _current(failures, known_error.sign):
             detail = _handlers(queue, matches[0]) if known_error.sign == NO_HANDLER else ""
             yield Diagnosis(
-                "jobs.aborted",
-                Severity.SERIOUS,
-                "BullMQ or Bull marks jobs as failed",
-                f"{queue.name}: {counted(len(matches), 'recent job')} failed, most recently "
+                id="jobs.aborted",
+                severity=Severity.SERIOUS,
+                what="BullMQ or Bull marks jobs as failed",
+                seen=f"{queue.name}: {counted(len(matches), 'recent job')} failed, most recently "
                 f"{lasting(matches[0].age)} ago: {printable(matches[0].error)}",
-                known_error.why + detail,
-                steps(known_error.do, retry_advice(queue, commands, "--reason", known_error.sign)),
+                why=known_error.why + detail,
+                do=steps(
+                    known_error.do, retry_advice(queue, commands, "--reason", known_error.sign)
+                ),
                 since=since(activity, matches[-1].age),
             )
 
@@ -476,12 +478,12 @@ def _failing(
         errors = group_lines(queue, groups, commands, GROUPS_SHOWN) if len(groups) > 1 else ()
         advice = steps(REMOVE_CAUSE, retry_advice(queue, commands), *errors)
     finding = Diagnosis(
-        "jobs.failing",
-        Severity.CRITICAL if is_critical else Severity.SERIOUS,
-        "most jobs are failing" if is_critical else "many jobs are failing",
-        evidence,
-        "A job that has used all its attempts is not retried automatically.",
-        advice,
+        id="jobs.failing",
+        severity=Severity.CRITICAL if is_critical else Severity.SERIOUS,
+        what="most jobs are failing" if is_critical else "many jobs are failing",
+        seen=evidence,
+        why="A job that has used all its attempts is not retried automatically.",
+        do=advice,
         since=since(activity, failures[-1].age if failures else None),
     )
     yield as_history(finding, RECOVERED) if is_over else finding
@@ -514,13 +516,13 @@ def _retrying(
         evidence += f", and its next attempt is in {lasting(worst.due)}"
     show = queue_task(commands, "show", queue.queue, worst.id)
     yield Diagnosis(
-        "jobs.retrying",
-        Severity.SERIOUS if all_fail else Severity.MINOR,
-        "jobs keep failing and being retried",
-        f"{evidence}: {printable(worst.error)}",
-        "Until a job has used all its attempts, it counts as delayed or waiting, not as failed. An "
+        id="jobs.retrying",
+        severity=Severity.SERIOUS if all_fail else Severity.MINOR,
+        what="jobs keep failing and being retried",
+        seen=f"{evidence}: {printable(worst.error)}",
+        why="Until a job has used all its attempts, it counts as delayed or waiting, not as failed. An "
         "exponential backoff doubles the delay after each attempt.",
-        steps(
+        do=steps(
             f"inspect the job, and fix the cause of its error:\n  {show}",
             "" if worst.due is None else promote_advice(queue, commands, worst.signature),
         ),
@@ -555,13 +557,13 @@ def _looping(
             return
         show = queue_task(commands, "show", queue.queue, job)
         yield Diagnosis(
-            "jobs.looping",
-            Severity.SERIOUS,
-            "one job keeps returning to the queue, and no other job completes",
-            f"{evidence}. {jobs_are(queue.after.waiting)} waiting",
-            "RateLimitError, DelayedError and moveToWait() do not use up an attempt, and a "
+            id="jobs.looping",
+            severity=Severity.SERIOUS,
+            what="one job keeps returning to the queue, and no other job completes",
+            seen=f"{evidence}. {jobs_are(queue.after.waiting)} waiting",
+            why="RateLimitError, DelayedError and moveToWait() do not use up an attempt, and a "
             "rate-limited job returns to the front of the queue.",
-            steps(_limit_starts(queue, activity), f"inspect the job:\n  {show}"),
+            do=steps(_limit_starts(queue, activity), f"inspect the job:\n  {show}"),
             since=since(activity, first),
         )
 

@@ -58,12 +58,12 @@ def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     elif owner is not None and not progress.serves(state):
         watch_command = deployment.commands.kubectl("get", "pods,events", "-w")
         yield Diagnosis(
-            "pod.waiting",
-            Severity.CRITICAL,
-            f"the server is not ready yet: {progress.stage(state)}",
-            _conditions(state.pod),
-            "The pod is starting or stopping, or a new revision is being rolled out.",
-            f"wait a moment, then check again:\n  {deployment.commands.sturdis('doctor')}\n"
+            id="pod.waiting",
+            severity=Severity.CRITICAL,
+            what=f"the server is not ready yet: {progress.stage(state)}",
+            seen=_conditions(state.pod),
+            why="The pod is starting or stopping, or a new revision is being rolled out.",
+            do=f"wait a moment, then check again:\n  {deployment.commands.sturdis('doctor')}\n"
             f"To watch the progress, run:\n  {watch_command}",
         )
 
@@ -76,12 +76,12 @@ def not_archived(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     if cause := kubernetes_troubles.stopped_archiver(state, deployment.commands):
         name, effect = KINDS["archiver"]
         yield Diagnosis(
-            name,
-            Severity.SERIOUS,
-            f"the backup process is not running: {cause.what}",
-            cause.why,
-            f"New data is not being backed up. {effect}",
-            cause.do,
+            id=name,
+            severity=Severity.SERIOUS,
+            what=f"the backup process is not running: {cause.what}",
+            seen=cause.why,
+            why=f"New data is not being backed up. {effect}",
+            do=cause.do,
         )
 
 
@@ -89,17 +89,19 @@ def _of_trouble(problem: Trouble) -> Diagnosis:
     kind, _, container = problem.about.partition(" ")
     name, cause = KINDS[kind]
     severity = Severity.CRITICAL if container in {"", CONTAINER} else Severity.MINOR
-    return Diagnosis(name, severity, problem.what, problem.why, cause, problem.do)
+    return Diagnosis(
+        id=name, severity=severity, what=problem.what, seen=problem.why, why=cause, do=problem.do
+    )
 
 
 def _no_set(deployment: DeploymentFacts) -> Diagnosis:
     return Diagnosis(
-        "set.missing",
-        Severity.CRITICAL,
-        "the StatefulSet does not exist",
-        "its pod still exists" if deployment.state.pod else "its pod does not exist either",
-        "Without the StatefulSet, Kubernetes does not recreate the pod.",
-        "if Argo CD or Flux manages the deployment, sync it again. Otherwise, recreate the "
+        id="set.missing",
+        severity=Severity.CRITICAL,
+        what="the StatefulSet does not exist",
+        seen="its pod still exists" if deployment.state.pod else "its pod does not exist either",
+        why="Without the StatefulSet, Kubernetes does not recreate the pod.",
+        do="if Argo CD or Flux manages the deployment, sync it again. Otherwise, recreate the "
         f"StatefulSet:\n  {deployment.commands.sturdis('apply')}",
     )
 
@@ -110,12 +112,12 @@ def _scaled_down(deployment: DeploymentFacts, owner: Manifest) -> Diagnosis:
     replicas = metadata.SERVERS if has_sentinels else 1
     scale = deployment.commands.kubectl("scale", "statefulset", name, "--replicas", f"{replicas}")
     return Diagnosis(
-        "set.scaled_down",
-        Severity.CRITICAL,
-        f"statefulset/{name} has no replicas",
-        "spec.replicas is 0",
-        "Someone scaled the StatefulSet down, possibly to do maintenance on its volume.",
-        f"if no one is working on the volume, scale the StatefulSet back up:\n  {scale}",
+        id="set.scaled_down",
+        severity=Severity.CRITICAL,
+        what=f"statefulset/{name} has no replicas",
+        seen="spec.replicas is 0",
+        why="Someone scaled the StatefulSet down, possibly to do maintenance on its volume.",
+        do=f"if no one is working on the volume, scale the StatefulSet back up:\n  {scale}",
     )
 
 
@@ -161,13 +163,13 @@ def _killed_for_memory(deployment: DeploymentFacts, status: Manifest) -> Iterato
         return
     name = status["name"]
     yield Diagnosis(
-        "memory.killed",
-        Severity.SERIOUS,
-        f"container {name} was killed because it ran out of memory",
-        f"OOMKilled at {last['finishedAt']} ({counted(status.get('restartCount', 0), 'restart')} "
+        id="memory.killed",
+        severity=Severity.SERIOUS,
+        what=f"container {name} was killed because it ran out of memory",
+        seen=f"OOMKilled at {last['finishedAt']} ({counted(status.get('restartCount', 0), 'restart')} "
         f"so far). {_limits(deployment, name)}",
-        f"{MEMORY} Writes that had not reached the disk were lost. This is likely to happen again.",
-        "increase memory.limit in sturdis.yaml, and leave memory.maxmemory unset. Then apply the "
+        why=f"{MEMORY} Writes that had not reached the disk were lost. This is likely to happen again.",
+        do="increase memory.limit in sturdis.yaml, and leave memory.maxmemory unset. Then apply the "
         f"change:\n  {deployment.commands.sturdis('apply')}",
     )
 
@@ -192,26 +194,26 @@ def _killed_by_probe(deployment: DeploymentFacts, status: Manifest) -> Iterator[
     if kills := _kills(deployment, name, "liveness"):
         causes = ("a slow command blocked the server", "the disk hung", "the node was overloaded")
         yield Diagnosis(
-            "probe.liveness",
-            Severity.SERIOUS,
-            f"container {name} was killed by its liveness probe",
-            _summary(kills),
-            "The server did not respond to the probe for 30s. Jobs that were interrupted will run "
+            id="probe.liveness",
+            severity=Severity.SERIOUS,
+            what=f"container {name} was killed by its liveness probe",
+            seen=_summary(kills),
+            why="The server did not respond to the probe for 30s. Jobs that were interrupted will run "
             f"again. {possible(causes)}",
-            f"look for slow commands:\n  {redis('slowlog', 'get', '5')}\n"
+            do=f"look for slow commands:\n  {redis('slowlog', 'get', '5')}\n"
             f"Check for delayed or failed disk writes:\n  {redis('info', 'persistence')}",
         )
     if kills := _kills(deployment, name, "startup"):
         owner = deployment.state.stateful_set or {"metadata": {}}
         budget = (owner["metadata"].get("annotations") or {}).get(workload.STARTUP_BUDGET)
         yield Diagnosis(
-            "probe.startup",
-            Severity.CRITICAL,
-            f"container {name} was killed by its startup probe",
-            _summary(kills) + (f". The startup time limit is {budget}" if budget else ""),
-            "The server keeps restarting, because its data takes longer to load than the startup "
+            id="probe.startup",
+            severity=Severity.CRITICAL,
+            what=f"container {name} was killed by its startup probe",
+            seen=_summary(kills) + (f". The startup time limit is {budget}" if budget else ""),
+            why="The server keeps restarting, because its data takes longer to load than the startup "
             "probe allows. That time limit is calculated from maxmemory.",
-            "increase memory.limit in sturdis.yaml, which also extends the time limit. Then apply "
+            do="increase memory.limit in sturdis.yaml, which also extends the time limit. Then apply "
             f"the change:\n  {deployment.commands.sturdis('apply')}\n"
             "For an immediate workaround, increase the startupProbe's failureThreshold:\n"
             f"  {deployment.commands.kubectl('edit', 'statefulset')}",

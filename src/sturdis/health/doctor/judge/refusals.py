@@ -82,13 +82,13 @@ def with_denials(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
 def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
     """Return the diagnosis for a server that rejected `doctor` because of maxclients."""
     return Diagnosis(
-        "clients",
-        Severity.CRITICAL,
-        "the server is rejecting new connections because maxclients is reached",
-        reason,
-        "Rejected workers and producers cannot do anything until they connect. A common "
+        id="clients",
+        severity=Severity.CRITICAL,
+        what="the server is rejecting new connections because maxclients is reached",
+        seen=reason,
+        why="Rejected workers and producers cannot do anything until they connect. A common "
         "cause is creating a new Queue for each request and never closing it.",
-        "on the server's machine, find out where the connections come from:\n"
+        do="on the server's machine, find out where the connections come from:\n"
         "  ss -tn\n"
         "Restart the application that has the most connections. Its jobs stay in Redis, so do "
         "not restart Redis\n"
@@ -103,12 +103,12 @@ def diagnose_pause(facts: ServerFacts) -> Iterator[Diagnosis]:
     if facts.writes_paused:
         result = judge_pause(facts)
         yield Diagnosis(
-            "writes.paused",
-            Severity.CRITICAL,
-            result.problem,
-            result.seen,
-            result.why,
-            result.do,
+            id="writes.paused",
+            severity=Severity.CRITICAL,
+            what=result.problem,
+            seen=result.seen,
+            why=result.why,
+            do=result.do,
         )
 
 
@@ -132,13 +132,13 @@ def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str,
     for code, refusal in refusals.items():
         if count := _new_errors(activity, code):
             diagnosis = Diagnosis(
-                "errors.rising",
-                Severity.CRITICAL,
-                refusal.what,
-                _rate(activity, code, count),
-                "Each error means that a job was not added, picked up or completed. Clients "
+                id="errors.rising",
+                severity=Severity.CRITICAL,
+                what=refusal.what,
+                seen=_rate(activity, code, count),
+                why="Each error means that a job was not added, picked up or completed. Clients "
                 "that retry in a loop put load on the server and fill their own logs.",
-                refusal.do(commands),
+                do=refusal.do(commands),
                 caused_by="memory.used" if code == "OOM" else "",
             )
             yield code, diagnosis
@@ -168,16 +168,16 @@ def _other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diag
     )
     if after - before >= REPEATED:
         yield Diagnosis(
-            "errors.rising",
-            Severity.SERIOUS,
-            "the server is returning errors for queue commands",
-            ", ".join(others),
-            (
+            id="errors.rising",
+            severity=Severity.SERIOUS,
+            what="the server is returning errors for queue commands",
+            seen=", ".join(others),
+            why=(
                 "Each error means that a job was not added, picked up or completed, unless the "
                 "client retried the command."
             )
             + (f" {NO_CLUSTER_CLIENT}" if "MOVED" in rates else ""),
-            "connect with a cluster client, such as Redis.Cluster in ioredis"
+            do="connect with a cluster client, such as Redis.Cluster in ioredis"
             if "MOVED" in rates
             else (
                 "pass your application's log to get an explanation of the errors:\n"
@@ -238,14 +238,14 @@ def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
     else:
         return
     yield Diagnosis(
-        "errors.rising",
-        Severity.CRITICAL,
-        "clients are calling scripts that the server does not have",
-        f"{_rate(activity, 'NOSCRIPT', count)}. {cause}",
-        "A restart, a failover or SCRIPT FLUSH clears the script cache. Stored jobs are not "
+        id="errors.rising",
+        severity=Severity.CRITICAL,
+        what="clients are calling scripts that the server does not have",
+        seen=f"{_rate(activity, 'NOSCRIPT', count)}. {cause}",
+        why="A restart, a failover or SCRIPT FLUSH clears the script cache. Stored jobs are not "
         "affected, but a failed call does not add or complete its job unless the client "
         "retries it.",
-        advice,
+        do=advice,
     )
 
 
@@ -308,7 +308,9 @@ def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
         evidence += f"{activity.seconds:.1f}s. No producer or worker is connected"
     else:
         return
-    yield Diagnosis("clients.denied", severity, what, evidence, WHY_DENIED, LOG_IN)
+    yield Diagnosis(
+        id="clients.denied", severity=severity, what=what, seen=evidence, why=WHY_DENIED, do=LOG_IN
+    )
 
 
 def denial_notes(activity: ServerActivity) -> Iterator[str]:
@@ -340,12 +342,12 @@ def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Itera
         cause = "wrong password, or the user is disabled"
     is_critical = bool(count) or not _has_bullmq_client(activity)
     finding = Diagnosis(
-        "clients.denied",
-        Severity.CRITICAL if is_critical else Severity.SERIOUS,
-        f"clients are refused: {cause}",
-        evidence,
-        WHY_DENIED,
-        f"{advice}\nIf these clients are not yours, block their access to the port",
+        id="clients.denied",
+        severity=Severity.CRITICAL if is_critical else Severity.SERIOUS,
+        what=f"clients are refused: {cause}",
+        seen=evidence,
+        why=WHY_DENIED,
+        do=f"{advice}\nIf these clients are not yours, block their access to the port",
     )
     is_over = not is_critical and all(denial.age > RETRY_SECONDS for denial in logins)
     yield as_history(finding, f"clients were refused earlier: {cause}") if is_over else finding
@@ -371,13 +373,13 @@ def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Di
         rules = list(dict.fromkeys(rule for denial in user_denials for rule in _rules(denial)))
         grant = facts.commands.redis("acl", "setuser", user, *rules)
         yield Diagnosis(
-            "clients.denied",
-            Severity.CRITICAL,
-            f"user {user or '(deleted)'} is missing permissions that BullMQ needs",
-            f"NOPERM: access denied to {listed(descriptions, SHOWN)}",
-            "A script that is denied cannot add or complete a job. If it is denied partway "
+            id="clients.denied",
+            severity=Severity.CRITICAL,
+            what=f"user {user or '(deleted)'} is missing permissions that BullMQ needs",
+            seen=f"NOPERM: access denied to {listed(descriptions, SHOWN)}",
+            why="A script that is denied cannot add or complete a job. If it is denied partway "
             "through, its earlier writes are not rolled back.",
-            f"grant the ACL permissions {' '.join(rules)} {WHERE_MANAGED}"
+            do=f"grant the ACL permissions {' '.join(rules)} {WHERE_MANAGED}"
             if hidden_settings(facts) or not user
             else (
                 "if this user should have access to these queues, grant the permissions:\n"

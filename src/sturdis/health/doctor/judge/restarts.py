@@ -34,15 +34,15 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         "this is a new server, and no producer has connected to it yet",
     )
     yield Diagnosis(
-        "server.emptied",
-        Severity.SERIOUS,
-        "Redis started empty, and may have lost its jobs and schedulers",
-        f"the server started {lasting(uptime)} ago. Workers of "
+        id="server.emptied",
+        severity=Severity.SERIOUS,
+        what="Redis started empty, and may have lost its jobs and schedulers",
+        seen=f"the server started {lasting(uptime)} ago. Workers of "
         f"{some(map(str, activity.queues_with_workers))} connected right after that, and have been idle "
         "ever since. No job has been added",
-        f"Workers reconnect without an error after a restart, even if all data is gone.\n"
+        why=f"Workers reconnect without an error after a restart, even if all data is gone.\n"
         f"{possible(causes)}",
-        steps(
+        do=steps(
             RESTORE_FIRST,
             f"if the server had jobs before, {ADD_SCHEDULERS}",
             f"check whether the server keeps its data across restarts:\n  "

@@ -86,14 +86,14 @@ def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterat
         return
     redis = commands.redis
     yield Diagnosis(
-        "disk.unsynced",
-        Severity.SERIOUS,
-        "writes are not being synced to disk",
-        f"the append-only file grew, but no fsync started in the next {seconds:.1f}s",
-        "With appendfsync everysec, Redis schedules each fsync by the system clock. If the "
+        id="disk.unsynced",
+        severity=Severity.SERIOUS,
+        what="writes are not being synced to disk",
+        seen=f"the append-only file grew, but no fsync started in the next {seconds:.1f}s",
+        why="With appendfsync everysec, Redis schedules each fsync by the system clock. If the "
         "clock is set back, no fsync runs until it catches up. Killing the server loses "
         "nothing, but a power failure loses every write since the last fsync.",
-        "force one fsync, so that everysec follows the new time. Run all three commands:\n"
+        do="force one fsync, so that everysec follows the new time. Run all three commands:\n"
         f"  {redis('config', 'set', 'appendfsync', 'always')}\n"
         f"  {redis('set', f'{PREFIX}:doctor:fsync', '1', 'px', '1')}\n"
         f"  {redis('config', 'set', 'appendfsync', 'everysec')}",
@@ -128,14 +128,14 @@ def diagnose_disk(
             f"  {commands.redis('latency', 'latest')}"
         )
     yield Diagnosis(
-        "disk.slow",
-        Severity.SERIOUS,
-        "the disk is not keeping up",
-        ". ".join((evidence[0], *map(capitalized, evidence[1:]))),
-        "While an fsync is running, Redis acknowledges writes that exist only in memory. A "
+        id="disk.slow",
+        severity=Severity.SERIOUS,
+        what="the disk is not keeping up",
+        seen=". ".join((evidence[0], *map(capitalized, evidence[1:]))),
+        why="While an fsync is running, Redis acknowledges writes that exist only in memory. A "
         "crash or power failure can lose up to 2s of writes, or the duration of the longest "
         "fsync plus 1s. If an fsync takes more than 2s, all clients are blocked.",
-        advice,
+        do=advice,
     )
 
 
@@ -195,7 +195,14 @@ def diagnose_check(check: Check, finding: Finding) -> Iterator[Diagnosis]:
     severity = {Verdict.FAIL: check.fail, Verdict.WARN: check.warn}.get(finding.verdict)
     if severity is not None and not server_errors.is_repeat(finding):
         for part in finding.parts or (finding,):
-            diagnosis = Diagnosis(check.id, severity, part.problem, part.seen, part.why, part.do)
+            diagnosis = Diagnosis(
+                id=check.id,
+                severity=severity,
+                what=part.problem,
+                seen=part.seen,
+                why=part.why,
+                do=part.do,
+            )
             yield replace(diagnosis, queue=part.queue, prefix=part.prefix, db=part.db)
 
 
@@ -234,14 +241,14 @@ def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     states = {status["name"]: status.get("state") or {} for status in container_statuses(pod)}
     started_at = (states.get("redis", {}).get("running") or {}).get("startedAt", "an unknown time")
     yield Diagnosis(
-        "password.changed",
-        SERIOUS,
-        "passwords were changed while the server was running",
-        f"the server does not accept the Secret's current value of {', '.join(sorted(stale_keys))}. "
+        id="password.changed",
+        severity=SERIOUS,
+        what="passwords were changed while the server was running",
+        seen=f"the server does not accept the Secret's current value of {', '.join(sorted(stale_keys))}. "
         f"The server started at {started_at}",
-        "The server keeps using the passwords it started with. Clients, the exporter and "
+        why="The server keeps using the passwords it started with. Clients, the exporter and "
         "Sturdis get WRONGPASS errors if they read the new passwords from the Secret.",
-        "add the new passwords without a restart. The old passwords stay valid until the "
+        do="add the new passwords without a restart. The old passwords stay valid until the "
         "server next restarts:\n"
         f"  {deployment.commands.sturdis('apply')}",
     )
@@ -251,7 +258,12 @@ def diagnose_quota(reply: str) -> Diagnosis:
     """Return the diagnosis of a server that refuses commands because its quota is used up."""
     finding = managed.used_up(reply)
     return Diagnosis(
-        finding.check, CRITICAL, finding.problem, finding.seen, finding.why, finding.do
+        id=finding.check,
+        severity=CRITICAL,
+        what=finding.problem,
+        seen=finding.seen,
+        why=finding.why,
+        do=finding.do,
     )
 
 
@@ -268,13 +280,15 @@ def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     )
     rewrite = deployment.commands.redis("bgrewriteaof")
     yield Diagnosis(
-        "volume.filling",
-        CRITICAL if free_percent < FREE_FAIL else SERIOUS,
-        "the volume is almost full" if free_percent < FREE_FAIL else "the volume is filling up",
-        f"{human_bytes(disk.free)} of {human_bytes(disk.total)} free ({free_percent:.0f}%)",
-        "A full volume stops all writes. Rewriting the append-only file also needs enough free "
+        id="volume.filling",
+        severity=CRITICAL if free_percent < FREE_FAIL else SERIOUS,
+        what="the volume is almost full"
+        if free_percent < FREE_FAIL
+        else "the volume is filling up",
+        seen=f"{human_bytes(disk.free)} of {human_bytes(disk.total)} free ({free_percent:.0f}%)",
+        why="A full volume stops all writes. Rewriting the append-only file also needs enough free "
         "space for a second copy of the data.",
-        f"rewrite the append-only file to make it smaller:\n  {rewrite}\nOr {grow}"
+        do=f"rewrite the append-only file to make it smaller:\n  {rewrite}\nOr {grow}"
         if _has_room(deployment, disk.free)
         else (
             f"{grow}\n"
@@ -304,14 +318,14 @@ def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
         urgent = "stop the eviction now, because every write can delete more jobs"
         restore = steps(urgent, stop_evictions(spec, facts), restore)
     yield Diagnosis(
-        "keys.evicted",
-        SERIOUS if is_over else CRITICAL,
-        "keys were evicted under an earlier policy" if is_over else "keys were evicted",
-        f"evicted_keys is {count} since the server started. The current maxmemory-policy is "
+        id="keys.evicted",
+        severity=SERIOUS if is_over else CRITICAL,
+        what="keys were evicted under an earlier policy" if is_over else "keys were evicted",
+        seen=f"evicted_keys is {count} since the server started. The current maxmemory-policy is "
         f"{policy}",
-        "At the memory limit, any policy except noeviction silently deletes keys. These can "
+        why="At the memory limit, any policy except noeviction silently deletes keys. These can "
         "include BullMQ's jobs, locks and counters.",
-        f"{restore}\n"
+        do=f"{restore}\n"
         "Compare your producers' records with the queues to find missing jobs, and have your "
         "application add its schedulers again\n"
         "The evicted_keys counter is reset when the server restarts",
@@ -577,19 +591,19 @@ def diagnose_cut_writes(
             f"  {commands.redis('config', 'resetstat')}"
         )
     yield Diagnosis(
-        "aof.cut_short",
-        Severity.SERIOUS,
-        "do not restart: the disk was full, and the append-only file may no longer load",
-        f"the server's log shows: {failures.line}"
+        id="aof.cut_short",
+        severity=Severity.SERIOUS,
+        what="do not restart: the disk was full, and the append-only file may no longer load",
+        seen=f"the server's log shows: {failures.line}"
         if failures.line
         else (
             f"writes were refused earlier (errorstat_MISCONF {info[f'errorstat_{MISCONF}']}) and "
             "are now accepted again"
         ),
-        "If a full disk interrupts a write to an append-only file that has been rewritten "
+        why="If a full disk interrupts a write to an append-only file that has been rewritten "
         "before, zero bytes are left in the middle of the file. The server stops reporting an "
         "error, but it will fail to start next time. The data in memory is intact.",
-        "rewrite the append-only file now, before any restart:\n"
+        do="rewrite the append-only file now, before any restart:\n"
         f"  {commands.redis('bgrewriteaof')}\n"
         f"Or let Sturdis repair it:\n  {heal}{reset}",
     )

@@ -127,13 +127,15 @@ def _undone(
             ". ACL LOG shows that SWAPDB was denied while the server loaded its append-only file"
         )
     return Diagnosis(
-        "restore.undone",
-        Severity.CRITICAL if is_certain else Severity.SERIOUS,
-        "a restart has undone a restore" if is_certain else "a restart may have undone a restore",
-        evidence,
-        f"Sturdis 0.1 used a transaction to swap restored keys into place. {CAUSE} The restored "
+        id="restore.undone",
+        severity=Severity.CRITICAL if is_certain else Severity.SERIOUS,
+        what="a restart has undone a restore"
+        if is_certain
+        else "a restart may have undone a restore",
+        seen=evidence,
+        why=f"Sturdis 0.1 used a transaction to swap restored keys into place. {CAUSE} The restored "
         "keys then stay in a spare database, and the keys that they replaced come back.",
-        "first rewrite the append-only file, so that the next start loads the current data:\n"
+        do="first rewrite the append-only file, so that the next start loads the current data:\n"
         f"  {commands.redis('bgrewriteaof')}\n"
         f"{_bring_back(db, _home(activity, queues), commands)}\n"
         "Jobs that finished between the restore and the restart will run again, and paused queues "
@@ -228,19 +230,21 @@ def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
             "data directory"
         )
     why = f"{CAUSE} Nearly all BullMQ writes are stored in the file as transactions. {effect}"
-    return Diagnosis("aof.skipped", Severity.CRITICAL, what, evidence, why, advice)
+    return Diagnosis(
+        id="aof.skipped", severity=Severity.CRITICAL, what=what, seen=evidence, why=why, do=advice
+    )
 
 
 def _will_be_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
     return Diagnosis(
-        "aof.skipped",
-        Severity.CRITICAL,
-        "do not restart: the server would skip writes in its append-only file",
-        f"the default user is not allowed to run {listed(activity.denied_to_default, SHOWN)} on "
+        id="aof.skipped",
+        severity=Severity.CRITICAL,
+        what="do not restart: the server would skip writes in its append-only file",
+        seen=f"the default user is not allowed to run {listed(activity.denied_to_default, SHOWN)} on "
         "the queues' keys",
-        f"{CAUSE} Nearly all writes by BullMQ and `{sturdis()} queues` are stored in the file as "
+        why=f"{CAUSE} Nearly all writes by BullMQ and `{sturdis()} queues` are stored in the file as "
         "transactions, so a restart would lose their changes since the last rewrite.",
-        "rewrite the append-only file to save the current data:\n"
+        do="rewrite the append-only file to save the current data:\n"
         f"  {commands.redis('bgrewriteaof')}\n"
         f"{ALLOW}\n"
         "Apply the same rules to the running server with ACL SETUSER",

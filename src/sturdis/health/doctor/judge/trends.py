@@ -119,7 +119,13 @@ def backlog(
         evidence += _until_full(queue, activity, throughput.arriving - throughput.fetched)
         what = "the backlog is growing"
         return Diagnosis(
-            "queue.backlog", Severity.SERIOUS, what, evidence, cause, full_advice, since=started_at
+            id="queue.backlog",
+            severity=Severity.SERIOUS,
+            what=what,
+            seen=evidence,
+            why=cause,
+            do=full_advice,
+            since=started_at,
         )
     drain_rate = throughput.fetched - throughput.arriving
     evidence += (
@@ -131,7 +137,13 @@ def backlog(
         return f"{evidence}.\n{cause}"
     what = "the backlog is shrinking slowly"
     return Diagnosis(
-        "queue.backlog", Severity.MINOR, what, evidence, cause, full_advice, since=started_at
+        id="queue.backlog",
+        severity=Severity.MINOR,
+        what=what,
+        seen=evidence,
+        why=cause,
+        do=full_advice,
+        since=started_at,
     )
 
 
@@ -153,17 +165,22 @@ def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
     if is_growing and last >= BURST_SECONDS:
         why = f"Jobs arrive faster than the limiter allows. {why}"
         return Diagnosis(
-            "queue.backlog", Severity.SERIOUS, "the backlog is growing", evidence, why, advice
+            id="queue.backlog",
+            severity=Severity.SERIOUS,
+            what="the backlog is growing",
+            seen=evidence,
+            why=why,
+            do=advice,
         )
     if last < DRAIN_SECONDS:
         return f"{evidence}. {why} If the rate is too low, {advice}"
     return Diagnosis(
-        "queue.backlog",
-        Severity.MINOR,
-        "the backlog is shrinking slowly",
-        evidence,
-        why,
-        advice,
+        id="queue.backlog",
+        severity=Severity.MINOR,
+        what="the backlog is shrinking slowly",
+        seen=evidence,
+        why=why,
+        do=advice,
         now=True,
     )
 
@@ -276,16 +293,16 @@ def starved(
         return
     count = queue.after.counts.get("prioritized", 0)
     yield Diagnosis(
-        "jobs.starved",
-        Severity.SERIOUS,
-        "prioritized jobs are being starved by newer jobs",
-        f"{queue.name}: {counted(count, 'prioritized job is', 'prioritized jobs are')} "
+        id="jobs.starved",
+        severity=Severity.SERIOUS,
+        what="prioritized jobs are being starved by newer jobs",
+        seen=f"{queue.name}: {counted(count, 'prioritized job is', 'prioritized jobs are')} "
         f"waiting. Job {printable(last.id)} has waited {lasting(wait_seconds)}. Jobs that were "
         f"picked up recently waited only about {lasting_precisely(max(0, median(waits)))}",
-        "Jobs without a priority run before all prioritized jobs. Among prioritized jobs, "
+        why="Jobs without a priority run before all prioritized jobs. Among prioritized jobs, "
         "lower numbers run first. A job is picked up only when no job with a higher priority "
         "is waiting.",
-        "give every job in the queue a priority, or move these jobs to a separate queue\n"
+        do="give every job in the queue a priority, or move these jobs to a separate queue\n"
         "List the prioritized jobs:\n"
         f"  {queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}",
         since=since(activity, wait_seconds) if activity else None,
@@ -324,17 +341,17 @@ def overlong(
         causes.insert(1, "the processor never calls done()")
     show = queue_task(commands, "show", queue.queue, max(long_jobs, key=long_jobs.__getitem__))
     yield Diagnosis(
-        "jobs.overlong",
-        Severity.SERIOUS if queue.is_stuck else Severity.MINOR,
-        "active jobs are running much longer than usual",
-        f"{queue.name}: {len(long_jobs)} of "
+        id="jobs.overlong",
+        severity=Severity.SERIOUS if queue.is_stuck else Severity.MINOR,
+        what="active jobs are running much longer than usual",
+        seen=f"{queue.name}: {len(long_jobs)} of "
         f"{counted(queue.after.counts.get('active', 0), 'active job')} ({some(long_jobs)}) "
         f"{'has' if len(long_jobs) == 1 else 'have'} been running for up to "
         f"{lasting(max(long_jobs.values()))}. The last {len(durations)} completed jobs took at most "
         f"{lasting_precisely(max(durations))}",
-        "Jobs have no timeout by default. A job keeps its lock and its worker slot until the "
+        why="Jobs have no timeout by default. A job keeps its lock and its worker slot until the "
         "processor returns.\n"
         f"{possible(causes)}",
-        f"inspect the oldest job:\n  {show}\n{RESTART}",
+        do=f"inspect the oldest job:\n  {show}\n{RESTART}",
         since=since(activity, max(long_jobs.values())) if activity else None,
     )

@@ -110,12 +110,12 @@ def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -
         else "A user or an application paused the queue"
     )
     return Diagnosis(
-        "queue.paused",
-        Severity.CRITICAL if (stuck_seconds or 0) >= LONG_SECONDS else Severity.MINOR,
-        "jobs are waiting in a paused queue",
-        f"{queue.name}: {jobs_are(queue.after.held)} waiting{oldest}",
-        f"{cause}. It stays paused until you resume it, even if the workers or the server restart.",
-        "if the pause is no longer needed, resume the queue:\n"
+        id="queue.paused",
+        severity=Severity.CRITICAL if (stuck_seconds or 0) >= LONG_SECONDS else Severity.MINOR,
+        what="jobs are waiting in a paused queue",
+        seen=f"{queue.name}: {jobs_are(queue.after.held)} waiting{oldest}",
+        why=f"{cause}. It stays paused until you resume it, even if the workers or the server restart.",
+        do="if the pause is no longer needed, resume the queue:\n"
         f"  {queue_task(commands, 'resume', queue.queue)}"
         + ("" if paused_by else f"\n{STOP_ONE_WORKER}. {close_advice}"),
         since=since(activity, paused_seconds),
@@ -125,12 +125,12 @@ def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -
 
 def _refused(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     return Diagnosis(
-        "workers.refused",
-        Severity.CRITICAL,
-        "workers cannot pick up jobs because memory is full",
-        f"{workers.standstill(queue, activity)}. Memory in use: {memory.used(activity)}",
-        "Picking up a job requires a write, and Redis refuses writes when it reaches maxmemory.",
-        NOT_NOW,
+        id="workers.refused",
+        severity=Severity.CRITICAL,
+        what="workers cannot pick up jobs because memory is full",
+        seen=f"{workers.standstill(queue, activity)}. Memory in use: {memory.used(activity)}",
+        why="Picking up a job requires a write, and Redis refuses writes when it reaches maxmemory.",
+        do=NOT_NOW,
         since=since(activity, workers.unserved_for(queue)),
     )
 
@@ -170,14 +170,14 @@ def _maxed(queue: QueueSamples, activity: ServerActivity, commands: Commands) ->
     if active_seconds is None or active_seconds < LONG_SECONDS:
         return evidence
     return Diagnosis(
-        "queue.concurrency",
-        Severity.SERIOUS,
-        "jobs are blocked by the queue's global concurrency limit",
-        evidence,
-        "queue.setGlobalConcurrency() limits the number of active jobs across all workers, so "
+        id="queue.concurrency",
+        severity=Severity.SERIOUS,
+        what="jobs are blocked by the queue's global concurrency limit",
+        seen=evidence,
+        why="queue.setGlobalConcurrency() limits the number of active jobs across all workers, so "
         "adding workers does not help. The limit is stored in Redis, and stays in effect after "
         "you remove the call from your code.",
-        "list the active jobs:\n"
+        do="list the active jobs:\n"
         f"  {_find_active(queue, commands)}\n"
         f"{RESTART}\n"
         "If the jobs are expected to take this long, increase the limit or call "
@@ -227,11 +227,11 @@ def _busy(
             f"{done_advice}If the active jobs should have finished by now, {hang_causes}. {FREE_SLOTS}"
         )
     return Diagnosis(
-        "workers.busy",
-        Severity.SERIOUS,
-        "jobs are waiting because all workers are busy with long-running jobs",
-        evidence,
-        (
+        id="workers.busy",
+        severity=Severity.SERIOUS,
+        what="jobs are waiting because all workers are busy with long-running jobs",
+        seen=evidence,
+        why=(
             "The active jobs still hold their locks. If they are not expected to take this long, "
             f"{hang_causes}. {FREE_SLOTS}."
         )
@@ -240,7 +240,7 @@ def _busy(
             "The locks on the active jobs have expired, although the workers are connected. The "
             "workers are either blocked by CPU-intensive code or stuck."
         ),
-        "list the active jobs:\n"
+        do="list the active jobs:\n"
         f"  {_find_active(queue, commands)}\n"
         f"{done_advice}{RESTART}\n"
         "If the jobs are expected to take this long, run more workers or increase their "
@@ -281,12 +281,12 @@ def _limited(
         return evidence
     clear_command = on_key(commands, queue.queue, "del", "limiter")
     return Diagnosis(
-        "queue.limited",
-        Severity.MINOR,
-        "jobs are blocked by a rate limit",
-        evidence,
-        why,
-        "if this is not intended, clear the current limit:\n"
+        id="queue.limited",
+        severity=Severity.MINOR,
+        what="jobs are blocked by a rate limit",
+        seen=evidence,
+        why=why,
+        do="if this is not intended, clear the current limit:\n"
         f"  {clear_command}\n"
         "Then restart the workers that remain idle\n"
         f"Your application sets the limit with {limit_option(queue)}, so change it there too",

@@ -166,13 +166,13 @@ def _lacks_scheduler(queue: QueueSamples, activity: ServerActivity) -> bool:
 
 def _no_scheduler(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     return Diagnosis(
-        "workers.scheduler",
-        Severity.CRITICAL,
-        "delayed jobs are overdue, and no QueueScheduler is connected",
-        sentences(standstill(queue, activity), "the queue has the delay stream of BullMQ 1"),
-        "In BullMQ 1, only a QueueScheduler promotes delayed, repeatable, rate-limited and retried "
+        id="workers.scheduler",
+        severity=Severity.CRITICAL,
+        what="delayed jobs are overdue, and no QueueScheduler is connected",
+        seen=sentences(standstill(queue, activity), "the queue has the delay stream of BullMQ 1"),
+        why="In BullMQ 1, only a QueueScheduler promotes delayed, repeatable, rate-limited and retried "
         "jobs, and recovers stalled jobs. Since BullMQ 2, workers do that themselves.",
-        "run `new QueueScheduler(name, {connection})` for the queue, or upgrade BullMQ",
+        do="run `new QueueScheduler(name, {connection})` for the queue, or upgrade BullMQ",
     )
 
 
@@ -210,12 +210,12 @@ def _not_woken(
     else:
         return None
     return Diagnosis(
-        "workers.release",
-        Severity.CRITICAL,
-        "producers and workers use different major versions",
-        evidence,
-        why,
-        "use the same major version of BullMQ in producers and workers. The waiting jobs are not "
+        id="workers.release",
+        severity=Severity.CRITICAL,
+        what="producers and workers use different major versions",
+        seen=evidence,
+        why=why,
+        do="use the same major version of BullMQ in producers and workers. The waiting jobs are not "
         "affected",
     )
 
@@ -223,13 +223,13 @@ def _not_woken(
 def _other_keys(evidence: str, library: Library) -> Diagnosis:
     option = "the ioredis keyPrefix option" if library.may_be_ioredis else "the client's key prefix"
     return Diagnosis(
-        "workers.prefix",
-        Severity.CRITICAL,
-        "workers use the queue's name, but wait on different keys",
-        evidence,
-        "The key that wakes this queue's workers is not empty, so a worker that read it would not "
+        id="workers.prefix",
+        severity=Severity.CRITICAL,
+        what="workers use the queue's name, but wait on different keys",
+        seen=evidence,
+        why="The key that wakes this queue's workers is not empty, so a worker that read it would not "
         f"be blocked. With {option}, a worker has the same name but uses other keys.",
-        f"remove {option} from the workers' connection, and give workers and producers the "
+        do=f"remove {option} from the workers' connection, and give workers and producers the "
         "same prefix option. The waiting jobs are not affected",
     )
 
@@ -248,13 +248,13 @@ def _late_clock(queue: QueueSamples, evidence: str, commands: Commands) -> Diagn
     ):
         return None
     return Diagnosis(
-        "workers.clock",
-        Severity.SERIOUS,
-        "delayed jobs are overdue, and a worker's clock seems to be behind",
-        f"{evidence}. A worker's current check for stalled jobs is dated {lasting(check_age)} ago",
-        "Workers use their own clock to decide whether a delayed job is due. Unless "
+        id="workers.clock",
+        severity=Severity.SERIOUS,
+        what="delayed jobs are overdue, and a worker's clock seems to be behind",
+        seen=f"{evidence}. A worker's current check for stalled jobs is dated {lasting(check_age)} ago",
+        why="Workers use their own clock to decide whether a delayed job is due. Unless "
         "stalledInterval is that long, this worker's clock is behind the server's.",
-        "synchronize the clocks of your workers and the Redis server with NTP\n"
+        do="synchronize the clocks of your workers and the Redis server with NTP\n"
         f"Check the server's clock:\n  {commands.redis('time')}",
     )
 
@@ -281,19 +281,19 @@ def _follow(library: Library) -> str:
 
 def _on_former_master(queue: QueueSamples, activity: ServerActivity, replica: str) -> Diagnosis:
     return Diagnosis(
-        "workers.replica",
-        Severity.CRITICAL,
-        "jobs are waiting, and workers seem to write to the former master",
-        sentences(
+        id="workers.replica",
+        severity=Severity.CRITICAL,
+        what="jobs are waiting, and workers seem to write to the former master",
+        seen=sentences(
             standstill(queue, activity),
             _connections(activity.get_workers(queue.queue)),
             "no worker checks for stalled jobs on this server",
             replica,
         ),
-        "A failover ends a worker's blocking read, so that connection moves to the new master. The "
+        why="A failover ends a worker's blocking read, so that connection moves to the new master. The "
         "worker's other connection stays open to the former master, which answers READONLY. If the "
         "workers' log has no such error, they are paused or suspended instead.",
-        steps(RESTART_SAFELY, _follow(library_of(queue, activity))),
+        do=steps(RESTART_SAFELY, _follow(library_of(queue, activity))),
     )
 
 
@@ -311,17 +311,17 @@ def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
         causes.append("worker.pause(true) was called")
     causes += _defect_causes(queue, activity)
     return Diagnosis(
-        "workers.idle",
-        Severity.CRITICAL,
-        "jobs are waiting, and the workers' connections have gone silent",
-        sentences(
+        id="workers.idle",
+        severity=Severity.CRITICAL,
+        what="jobs are waiting, and the workers' connections have gone silent",
+        seen=sentences(
             standstill(queue, activity),
             _connections(activity.get_workers(queue.queue)),
             f"no worker has asked for a job or checked for stalled jobs for {lasting(seconds)}",
         ),
-        "The server has answered the workers' last read, and an idle worker would read again "
+        why="The server has answered the workers' last read, and an idle worker would read again "
         f"immediately. {UNNOTICED}\n{possible(causes)}",
-        steps(
+        do=steps(
             "check whether the worker process still logs anything, or answers requests. If it "
             "does, the connection was dropped or the worker is paused",
             RESTART_SAFELY,
@@ -388,14 +388,14 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
         "a worker checked for stalled jobs while these jobs waited, but it is not connected"
     )
     return Diagnosis(
-        "workers.idle",
-        Severity.CRITICAL,
-        "jobs are waiting, but the running workers do not pick them up",
-        sentences(
+        id="workers.idle",
+        severity=Severity.CRITICAL,
+        what="jobs are waiting, but the running workers do not pick them up",
+        seen=sentences(
             standstill(queue, activity), _connections(workers) if workers else disconnected_note
         ),
-        f"{UNNOTICED}\n{likely(causes[0], causes[1:]) if is_unstarted else possible(causes)}",
-        steps(
+        why=f"{UNNOTICED}\n{likely(causes[0], causes[1:]) if is_unstarted else possible(causes)}",
+        do=steps(
             run_advice,
             f"otherwise, {restart}" if run_advice else restart,
             _upgrade(queue, activity),
@@ -437,17 +437,17 @@ def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | Non
         if Library(of_connections(activity.get_named_clients(worker_queue))).may_be_ioredis:
             advice += ", and do not set keyPrefix on any connection"
     return Diagnosis(
-        "workers.none",
-        Severity.CRITICAL,
-        f"jobs are waiting, but the workers use another {mismatch}",
-        sentences(
+        id="workers.none",
+        severity=Severity.CRITICAL,
+        what=f"jobs are waiting, but the workers use another {mismatch}",
+        seen=sentences(
             standstill(queue, activity),
             "no worker is connected to this queue",
             f"workers are waiting on {location}, to which no job was ever added",
         ),
-        "A worker only sees jobs with exactly the same database, prefix and queue name, including "
+        why="A worker only sees jobs with exactly the same database, prefix and queue name, including "
         "case and braces.",
-        _unless_full(steps(advice, "otherwise, start the workers of this queue"), activity),
+        do=_unless_full(steps(advice, "otherwise, start the workers of this queue"), activity),
     )
 
 
@@ -495,12 +495,12 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
         why = likely(best_guess[0], (cause for cause in causes if cause != best_guess[0]))
         fix = [best_guess[1], OTHERWISE, *fix]
     return Diagnosis(
-        "workers.none",
-        Severity.CRITICAL,
-        NO_WORKER,
-        sentences(standstill(queue, activity), *_absence(queue, activity)),
-        why,
-        _unless_full(steps(*fix), activity),
+        id="workers.none",
+        severity=Severity.CRITICAL,
+        what=NO_WORKER,
+        seen=sentences(standstill(queue, activity), *_absence(queue, activity)),
+        why=why,
+        do=_unless_full(steps(*fix), activity),
     )
 
 

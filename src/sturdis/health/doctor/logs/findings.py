@@ -92,7 +92,12 @@ def judge(
         if kind.severity:
             occurrences = present[kind.id]
             diagnosis = _diagnosis(
-                kind, occurrences, comparisons[kind.id], other_kinds, scan, server=server
+                kind,
+                occurrences,
+                comparison=comparisons[kind.id],
+                other_kinds=other_kinds,
+                scan=scan,
+                server=server,
             )
             diagnoses.append(_with_age(diagnosis, occurrences, now))
             moments += _moments(_message(kind, occurrences), occurrences, server)
@@ -236,12 +241,12 @@ def _diagnosis(
     first_time = occurrences.first.time
     during_restarts = _causes(kind, [restarts.OF_SERVER] * (restarts.OF_SERVER in scan.certain))
     return Diagnosis(
-        f"logs.{kind.id}",
-        severity,
-        what,
-        "\n".join(filter(None, (*quotes, comparison.seen, sentences(*deciding_facts)))),
-        why,
-        advice_text,
+        id=f"logs.{kind.id}",
+        severity=severity,
+        what=what,
+        seen="\n".join(filter(None, (*quotes, comparison.seen, sentences(*deciding_facts)))),
+        why=why,
+        do=advice_text,
         since=first_time.epoch if first_time else None,
         now=False if kind.is_risk else None,
         is_over=comparison.is_over,

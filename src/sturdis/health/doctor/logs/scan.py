@@ -307,7 +307,7 @@ class _Scanner:
             if re.search(kind.unless.encode(), nearby):
                 return False
         value = (match[1] or b"").decode(errors="replace") if match.re.groups else ""
-        owner, value = self._attribute_error(block, line, match, message, value)
+        owner, value = self._attribute_error(block, line, match, message=message, value=value)
         if owner in (None, "other"):
             self._result.has_others |= owner == "other"
             return False
@@ -441,7 +441,17 @@ def _in_lines(
         if end < 0:
             end = offset + AHEAD
         after, following = content[offset:end], content[end + 1 : offset + AHEAD]
-        yield Line(log, number, content[start:offset], after, following), match, message
+        yield (
+            Line(
+                log=log,
+                number=number,
+                before=content[start:offset],
+                after=after,
+                following=following,
+            ),
+            match,
+            message,
+        )
 
 
 def _by_prefix(content: bytes) -> dict[bytes, dict[int, bytes]]:

@@ -66,12 +66,26 @@ def blocks(chunks: Iterable[bytes]) -> Iterator[Block]:
             del pending[:cut]
             body = plain(raw[:cut])
             breaks = body.count(b"\n")
-            yield Block(body + plain(raw[cut:]), len(body), line, breaks, raw, lookbehind)
+            yield Block(
+                text=body + plain(raw[cut:]),
+                end=len(body),
+                line=line,
+                breaks=breaks,
+                raw=raw,
+                behind=lookbehind,
+            )
             lookbehind = raw[max(0, cut - AHEAD) : cut]
             line += breaks
     body = plain(bytes(pending))
     if body.strip() or line > 1:
-        yield Block(body, len(body), line, body.count(b"\n"), bytes(pending), lookbehind)
+        yield Block(
+            text=body,
+            end=len(body),
+            line=line,
+            breaks=body.count(b"\n"),
+            raw=bytes(pending),
+            behind=lookbehind,
+        )
 
 
 def in_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:

@@ -65,7 +65,9 @@ def proof_of_end(kind: Kind, tally: Tally, scan: Scan, server: ServerNow | None)
         activity = scan.endings.get(process, Ending())
         evidence = _from_log(kind, tally, last, activity, with_name=scan.has_several_logs)
         if server and not evidence:
-            evidence = _from_server(kind, tally, last, activity, server)
+            evidence = _from_server(
+                kind, occurrences=tally, last=last, activity=activity, server=server
+            )
         all_evidence.append(evidence)
     return all_evidence[-1] if all(all_evidence) else ""
 

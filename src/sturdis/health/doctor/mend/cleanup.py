@@ -102,13 +102,13 @@ def sum_freed(target: str, nodes: Sequence[Freed]) -> Freed:
         return MemoryUse(sum(use.used for use in uses), sum(use.limit for use in uses))
 
     return Freed(
-        target,
-        total([node.before for node in nodes]),
-        total([node.after for node in nodes]),
-        sum(node.jobs for node in nodes),
-        sum(node.events for node in nodes),
-        sum_coverage({node.target: node.coverage for node in nodes}, {}),
-        tuple(nodes),
+        target=target,
+        before=total([node.before for node in nodes]),
+        after=total([node.after for node in nodes]),
+        jobs=sum(node.jobs for node in nodes),
+        events=sum(node.events for node in nodes),
+        coverage=sum_coverage({node.target: node.coverage for node in nodes}, {}),
+        nodes=tuple(nodes),
     )
 
 
@@ -148,7 +148,15 @@ def free_memory(
             return Freed(name, before, before, coverage=plan.coverage)
         confirm_command = commands.sturdis("doctor", "--free-memory", "--yes")
         shares = [*map(_share, plan.parts)]
-        agree(CleanupPlan(name, before, shares, confirm_command, commands.sturdis(*SAVING)))
+        agree(
+            CleanupPlan(
+                target=name,
+                use=before,
+                shares=shares,
+                agreed=confirm_command,
+                saving=commands.sturdis(*SAVING),
+            )
+        )
         entry: dict[str, object] = {"jobs": 0, "events": 0, "export": None}
         entry |= {"command": "doctor --free-memory", "origin": origin}
 
@@ -159,7 +167,14 @@ def free_memory(
         with log.recording("clean", name, entry):
             result = clean.clean(conn, plan, Export(None), done=record_progress, until_free=True)
             record_progress(result)
-        return Freed(name, before, memory_use(conn), result.jobs, result.events, plan.coverage)
+        return Freed(
+            target=name,
+            before=before,
+            after=memory_use(conn),
+            jobs=result.jobs,
+            events=result.events,
+            coverage=plan.coverage,
+        )
 
 
 def _share(part: Part) -> MemoryShare:
@@ -167,4 +182,11 @@ def _share(part: Part) -> MemoryShare:
         what, count = f"events of {part.queue}", part.count + queues.EVENTS_KEPT
     else:
         what, count = f"{part.kind} jobs of {part.queue}", part.count
-    return MemoryShare(what, part.queue, part.kind, count, part.size or 0, part.error)
+    return MemoryShare(
+        what=what,
+        queue=part.queue,
+        kind=part.kind,
+        count=count,
+        size=part.size or 0,
+        error=part.error,
+    )

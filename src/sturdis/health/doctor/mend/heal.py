@@ -266,7 +266,12 @@ class HealTarget:
         is_on = info.get("aof_enabled") == "1"
         may_have_zeros = doctor_server.is_likely(info)
         return RefusedWrites(
-            self.target, state, text(reply), is_on, _is_stubborn(info), may_have_zeros
+            target=self.target,
+            state=state,
+            reply=text(reply),
+            is_on=is_on,
+            is_stubborn=_is_stubborn(info),
+            is_cut_short=may_have_zeros,
         )
 
     def check_pending_write(self) -> str:

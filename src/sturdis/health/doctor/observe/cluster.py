@@ -258,13 +258,13 @@ class ClusterObserver:
         is_unreachable: bool,
     ) -> DeploymentState:
         return DeploymentState(
-            stateful_set,
-            pod,
-            claim,
-            tuple(self._list_resources(EVENT, self.spec.namespace)),
+            stateful_set=stateful_set,
+            pod=pod,
+            claim=claim,
+            events=tuple(self._list_resources(EVENT, self.spec.namespace)),
             # reading logs from an unresponsive node would block until the timeout
-            {} if pod is None or is_unreachable else kubernetes_pod.logs(self.cluster, pod),
-            self._find_archiver_pod(),
+            logs={} if pod is None or is_unreachable else kubernetes_pod.logs(self.cluster, pod),
+            archiver=self._find_archiver_pod(),
         )
 
     def _find_archiver_pod(self) -> Manifest | None:

@@ -133,7 +133,7 @@ def _look_at_other_form(
         newest.name, "" if is_live else f"{forms.look_first(contents)}\n  {command}"
     )
     return DataFiles(
-        str(folder), is_live, tuple(state.problems), state.torn, state.unread,
+        folder=str(folder), is_live=is_live, problems=tuple(state.problems), torn=state.torn, unread=state.unread,
         wrong_bytes=state.wrong_bytes, conversion=command, notes=(*state.notes, note),
     )  # fmt: skip
 
@@ -184,7 +184,7 @@ def _look(folder: Path, aof_dir: Path, *, is_live: bool, seconds: float) -> Data
             raise _MovedError
     problems = tuple(state.problems)
     return DataFiles(
-        str(folder), is_live, problems, state.torn, state.unread, stale_paths, size,
+        folder=str(folder), is_live=is_live, problems=problems, torn=state.torn, unread=state.unread, stale=stale_paths, stale_bytes=size,
         wrong_bytes=state.wrong_bytes, notes=state.notes,
     )  # fmt: skip
 

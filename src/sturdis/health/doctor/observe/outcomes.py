@@ -105,7 +105,9 @@ def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSam
     deadline = time.monotonic() + FAILURE_SECONDS
     for sample in takewhile(lambda _sample: time.monotonic() < deadline, failing_samples):
         with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
-            by_queue[sample.queue] = _with_failures(link, sample, limit, now_ms, deadline)
+            by_queue[sample.queue] = _with_failures(
+                link, sample, limit, now_ms=now_ms, deadline=deadline
+            )
     nonempty_samples = [
         sample for sample in by_queue.values() if sum(sample.after.counts.values()) > 1
     ]

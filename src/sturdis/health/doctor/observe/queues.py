@@ -495,7 +495,7 @@ def _sample_jobs(
         active, head, tail, completed, failed, repeat = map(_ids, lists)
         listed_ids = {*head, *tail, *active, *completed, *failed}
         ids = {*listed_ids, *jobs[queue]}
-        ids -= _not_counted(link, queue, listed_ids, jobs[queue], count(counter))
+        ids -= _not_counted(link, queue, listed_ids, other_ids=jobs[queue], counter=count(counter))
         sample = replace(
             snapshots[queue],
             counter=count(counter),

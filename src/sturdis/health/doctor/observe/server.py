@@ -125,7 +125,9 @@ def _sample(link: Link, interval: "_Pause", routine: Routine) -> ServerActivity 
         interval.wait()
     else:
         coverage, snapshot = search.coverage, Glance(read_at, before, earlier, search.queues)
-        queues, memory, check = _sample_queues(link, search, snapshot, interval, routine)
+        queues, memory, check = _sample_queues(
+            link, search, snapshot, interval=interval, routine=routine
+        )
     after, latest = (counters(link), clients()) if interval.has_waited else (before, earlier)
     elapsed = time.monotonic() - started_at
     has_time = elapsed < LINK_SECONDS / 2
@@ -413,7 +415,7 @@ def observe(server: Reached, *, has_spec: bool, routine: Routine | None = None) 
     log = "" if folder is None else data_folder.end(folder)
     # Periodic checks skip the files, because the read time grows with the dataset.
     files = observe_files.NOT_HERE if routine.repeats else _files(address, facts, folder)
-    return RunningServer(server.name, facts, activity, files, log)
+    return RunningServer(target=server.name, server=facts, activity=activity, files=files, log=log)
 
 
 def _watch(

@@ -139,12 +139,12 @@ def _finding(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
     next_steps = saving_first(next_steps, facts.commands)
     loses_jobs = result.verdict is Verdict.FAIL and implies_loss(row.id, facts)
     return Finding(
-        row.id,
-        row.promise,
-        result.seen,
-        result.verdict,
-        why,
-        next_steps,
-        problem,
+        check=row.id,
+        promise=row.promise,
+        seen=result.seen,
+        verdict=result.verdict,
+        why=why,
+        do=next_steps,
+        problem=problem,
         loses_jobs=loses_jobs,
     )

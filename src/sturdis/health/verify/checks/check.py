@@ -75,7 +75,7 @@ def warned(seen: str, do: str, *, problem: str = "") -> Judgement:
 
 def failed(seen: str, do: str, *, problem: str = "", why: str = "") -> Judgement:
     """Return a failure."""
-    return Judgement(Verdict.FAIL, seen, do, problem, why)
+    return Judgement(verdict=Verdict.FAIL, seen=seen, do=do, problem=problem, why=why)
 
 
 def unknown(reason: str, do: str) -> Judgement:

@@ -89,11 +89,11 @@ def _not_ready(spec: Spec, cluster: ClusterFacts) -> Judgement:
     name = pod["metadata"]["name"]
     owner = cluster.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     state = DeploymentState(
-        owner if isinstance(owner, dict) else None,
-        pod,
-        cluster.claim if isinstance(cluster.claim, dict) else None,
-        cluster.events,
-        cluster.logs,
+        stateful_set=owner if isinstance(owner, dict) else None,
+        pod=pod,
+        claim=cluster.claim if isinstance(cluster.claim, dict) else None,
+        events=cluster.events,
+        logs=cluster.logs,
     )
     for problem in troubles.troubles(state, cluster.commands):
         return failed(f"{name} is {phase}: {problem.what}: {problem.why}", problem.do)

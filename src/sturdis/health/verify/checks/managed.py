@@ -231,11 +231,11 @@ QUOTA = Check(
 def used_up(reply: str) -> Finding:
     """Return the only finding for a server that refuses commands because its quota is used up."""
     return Finding(
-        QUOTA.id,
-        QUOTA.promise,
-        reply,
-        Verdict.FAIL,
-        QUOTA.why,
-        providers.RAISE_QUOTA,
-        QUOTA.problem,
+        check=QUOTA.id,
+        promise=QUOTA.promise,
+        seen=reply,
+        verdict=Verdict.FAIL,
+        why=QUOTA.why,
+        do=providers.RAISE_QUOTA,
+        problem=QUOTA.problem,
     )

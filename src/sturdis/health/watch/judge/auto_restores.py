@@ -37,21 +37,21 @@ def _finding(record: AutoRestore, commands: Commands) -> Diagnosis:
         evidence = " ".join((f"{capitalized(evidence)}.", *record.details))
     if record.needs_manual_action:
         return Diagnosis(
-            NOT_RESTORED,
-            Severity.CRITICAL,
-            "lost jobs were not restored automatically",
-            evidence,
-            "The backup still has the jobs.",
-            "check the reason, then restore them with the command that `archive status` shows",
+            id=NOT_RESTORED,
+            severity=Severity.CRITICAL,
+            what="lost jobs were not restored automatically",
+            seen=evidence,
+            why="The backup still has the jobs.",
+            do="check the reason, then restore them with the command that `archive status` shows",
             since=since,
         )
     return Diagnosis(
-        RESTORED,
-        Severity.SERIOUS,
-        "lost jobs were restored automatically",
-        " ".join((f"{capitalized(evidence)}.", *record.details)),
-        f"Jobs that were added in the last second before the {record.cause} may be missing.",
-        "no restore is needed. To see why the server lost the jobs, run:\n"
+        id=RESTORED,
+        severity=Severity.SERIOUS,
+        what="lost jobs were restored automatically",
+        seen=" ".join((f"{capitalized(evidence)}.", *record.details)),
+        why=f"Jobs that were added in the last second before the {record.cause} may be missing.",
+        do="no restore is needed. To see why the server lost the jobs, run:\n"
         f"  {commands.sturdis('verify')}",
         since=since,
     )

@@ -104,12 +104,12 @@ def _describe(context: QueueContext, backlog: Pile, delayed: int) -> Diagnosis:
         causes.append("the queue's rate limit is too low")
     find = queue_task(context.commands, "find", queue, "--state", "delayed")
     return Diagnosis(
-        PILING_UP,
-        Severity.SERIOUS,
-        "delayed jobs are piling up",
-        f"{queue}: {sentences(*evidence)}",
-        possible(causes),
-        steps(
+        id=PILING_UP,
+        severity=Severity.SERIOUS,
+        what="delayed jobs are piling up",
+        seen=f"{queue}: {sentences(*evidence)}",
+        why=possible(causes),
+        do=steps(
             step("list the delayed jobs, and check where they come from", find),
             "to see when a job is due, pass its ID to `queues show`",
             "existing jobs keep their delay after you fix the cause. To run them now, select them "

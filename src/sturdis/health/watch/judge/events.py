@@ -188,7 +188,9 @@ def _node_mark(master: ServerActivity, at: float) -> NodeMark:
     syncs: int | None = 0
     if servers.is_dragonfly(info):
         syncs = replies.calls(info, "replicaof", "slaveof") if role == "master" else None
-    return NodeMark(at, uptime, info.get("tcp_port", ""), role, flushes, syncs)
+    return NodeMark(
+        at=at, uptime=uptime, port=info.get("tcp_port", ""), role=role, flushes=flushes, syncs=syncs
+    )
 
 
 def _compare_same_process(
@@ -196,13 +198,13 @@ def _compare_same_process(
 ) -> Iterator[Diagnosis]:
     if new.flushes > old.flushes and new.syncs is not None and new.syncs == old.syncs:
         yield Diagnosis(
-            FLUSHED,
-            Severity.SERIOUS,
-            "a client flushed a database",
-            f"the number of FLUSHALL and FLUSHDB calls rose from {old.flushes} to {new.flushes}",
-            "A flush deletes all jobs and schedulers in the database. Cache libraries often flush "
+            id=FLUSHED,
+            severity=Severity.SERIOUS,
+            what="a client flushed a database",
+            seen=f"the number of FLUSHALL and FLUSHDB calls rose from {old.flushes} to {new.flushes}",
+            why="A flush deletes all jobs and schedulers in the database. Cache libraries often flush "
             "in clear(), and so does a restore with --replace.",
-            "give your cache its own Redis server, or deny its user FLUSHALL and FLUSHDB",
+            do="give your cache its own Redis server, or deny its user FLUSHALL and FLUSHDB",
             since=old.at,
         )
     if new.uptime < old.uptime and not run_id:  # some services hide the run id
@@ -213,12 +215,12 @@ def _compare_same_process(
 
 def _restart(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
     return Diagnosis(
-        RESTARTED,
-        Severity.SERIOUS,
-        "Redis restarted",
-        f"the uptime is {lasting(new.uptime)}, and was {lasting(old.uptime)} at the previous check",
-        "Writes that were not yet on disk are lost, and jobs that were active may run twice.",
-        "check the Redis log to see why it stopped\n"
+        id=RESTARTED,
+        severity=Severity.SERIOUS,
+        what="Redis restarted",
+        seen=f"the uptime is {lasting(new.uptime)}, and was {lasting(old.uptime)} at the previous check",
+        why="Writes that were not yet on disk are lost, and jobs that were active may run twice.",
+        do="check the Redis log to see why it stopped\n"
         f"Check whether a restart can lose jobs:\n  {commands.sturdis('verify')}",
         since=old.at,
     )
@@ -227,12 +229,12 @@ def _restart(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
 def _failover(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
     role = "a replica" if new.role == "slave" else "the master"
     return Diagnosis(
-        FAILED_OVER,
-        Severity.SERIOUS,
-        "Redis failed over",
-        f"a server that has been up for {lasting(new.uptime)} now answers as {role}",
-        "Writes that had not reached the replica are lost, and active jobs may run twice.",
-        f"check that the workers have reconnected:\n  {commands.sturdis('doctor')}",
+        id=FAILED_OVER,
+        severity=Severity.SERIOUS,
+        what="Redis failed over",
+        seen=f"a server that has been up for {lasting(new.uptime)} now answers as {role}",
+        why="Writes that had not reached the replica are lost, and active jobs may run twice.",
+        do=f"check that the workers have reconnected:\n  {commands.sturdis('doctor')}",
         since=old.at,
     )
 
@@ -313,14 +315,14 @@ def _loss(counters: QueueMark, jobs: int, round_: Round, commands: Commands) -> 
     fields = (field for master in round_.masters for field in master.after)
     flush = "" if any(field.startswith("cmdstat_") for field in fields) else "FLUSHALL, "
     return Diagnosis(
-        LOST,
-        Severity.CRITICAL,
-        "jobs were lost",
-        f"{name}: {'' if jobs == counters.unfinished else 'at least '}{jobs:,} of the "
+        id=LOST,
+        severity=Severity.CRITICAL,
+        what="jobs were lost",
+        seen=f"{name}: {'' if jobs == counters.unfinished else 'at least '}{jobs:,} of the "
         f"{counters.unfinished:,} jobs that were unfinished at the previous check are gone. {detail}",
-        f"Jobs disappear like this after obliterate(), drain(), clean(), {flush}a manual DEL, or "
+        why=f"Jobs disappear like this after obliterate(), drain(), clean(), {flush}a manual DEL, or "
         "eviction.",
-        _without_archive(commands),
+        do=_without_archive(commands),
         since=counters.at,
     ).with_queue(counters.queue)
 
@@ -372,4 +374,4 @@ def worth_telling(
         "%s on %s: to be sent, lost_jobs=%d", event.id, event.place or "the server", lost_jobs
     )
     note = REPEATS if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else ""
-    return Notice("event", at, event, note, lost_jobs)
+    return Notice(kind="event", at=at, finding=event, note=note, lost_jobs=lost_jobs)

@@ -367,7 +367,9 @@ def _any_failure(context: QueueContext) -> Diagnosis | None:
         jobs = recent.failed - recent.retried
         first = context.activity.first_failure
         queue = replace(context.queue, is_watched=True)
-        finding = expected.any_failure(queue, jobs, context.now - last, first, context.commands)
+        finding = expected.any_failure(
+            queue, jobs, age=context.now - last, began=first, commands=context.commands
+        )
         affected = replace(_since_first_alert(context, finding, ANY_ERROR), until=last)
         return with_reruns(finding, context, [affected])
     if context.now - last > LAPSE:
@@ -401,14 +403,14 @@ def _crashing(context: QueueContext) -> Diagnosis | None:
     )
     counts = context.queue.after.counts
     finding = Diagnosis(
-        CRASHING,
-        Severity.CRITICAL,
-        "workers keep crashing",
-        f"{context.queue.name}: for {lasting(context.now - record.stalls[0])}, new workers have "
+        id=CRASHING,
+        severity=Severity.CRITICAL,
+        what="workers keep crashing",
+        seen=f"{context.queue.name}: for {lasting(context.now - record.stalls[0])}, new workers have "
         f"been exiting in the middle of jobs. {jobs_are(context.queue.after.waiting)} waiting, "
         f"{counts.get('active', 0):,} active and {context.queue.failed_jobs:,} failed",
-        f"Their jobs stall, and fail once they exceed maxStalledCount.\n{possible(causes)}",
-        "check the log and the exit code of a crashed worker. Adding workers will not help",
+        why=f"Their jobs stall, and fail once they exceed maxStalledCount.\n{possible(causes)}",
+        do="check the log and the exit code of a crashed worker. Adding workers will not help",
         since=record.stalls[0],
         subjects=(ALL_JOBS,),
     )

@@ -62,19 +62,23 @@ def describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool
     if context.queue.failed_jobs:
         jobs = AffectedJobs(since, name=names[0] if len(names) == 1 else "")
         advice = reruns.find_step(
-            LIST_FAILED, context.queue.queue, context.commands, jobs, "failed"
+            purpose=LIST_FAILED,
+            queue=context.queue.queue,
+            commands=context.commands,
+            jobs=jobs,
+            state="failed",
         )
 
     is_critical = every_job_fails or any(
         _stops_main_work(record, *jobs) for jobs in subjects.values()
     )
     return Diagnosis(
-        "jobs.failing" if every_job_fails else "jobs.name_failing",
-        Severity.CRITICAL if is_critical else Severity.SERIOUS,
-        what,
-        f"{context.queue.name}: {sentences(*evidence)}",
-        "A job that has used all its attempts is not retried automatically.",
-        advice,
+        id="jobs.failing" if every_job_fails else "jobs.name_failing",
+        severity=Severity.CRITICAL if is_critical else Severity.SERIOUS,
+        what=what,
+        seen=f"{context.queue.name}: {sentences(*evidence)}",
+        why="A job that has used all its attempts is not retried automatically.",
+        do=advice,
         since=since,
         subjects=tuple(subjects),
         job_names=tuple(names),

@@ -57,12 +57,12 @@ def misspelled_queues(rules: Iterable[str], queues: Collection[Queue]) -> Iterat
 def diagnose_mistakes(*mistakes: str) -> list[Diagnosis]:
     """Report invalid rules as a finding, since a log warning would likely go unnoticed."""
     finding = Diagnosis(
-        "watch.spec",
-        Severity.SERIOUS,
-        "some alert rules are invalid",
-        without_passwords("\n".join(filter(None, mistakes))),
-        "Invalid entries in expect and ignore are skipped. The valid entries still apply.",
-        "correct the rules, and restart the watcher",
+        id="watch.spec",
+        severity=Severity.SERIOUS,
+        what="some alert rules are invalid",
+        seen=without_passwords("\n".join(filter(None, mistakes))),
+        why="Invalid entries in expect and ignore are skipped. The valid entries still apply.",
+        do="correct the rules, and restart the watcher",
     )
     return [finding] if finding.seen else []
 

@@ -24,14 +24,14 @@ def unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
             "If Redis has stopped, read its log, and start it again with the same data directory"
         )
     return Diagnosis(
-        UNREACHABLE,
-        Severity.CRITICAL,
-        "the watcher was denied access"
+        id=UNREACHABLE,
+        severity=Severity.CRITICAL,
+        what="the watcher was denied access"
         if isinstance(error, AccessError)
         else "Redis is unreachable",
-        without_passwords(f"{error.what}: {error.why}"),
-        "If your application cannot connect either, no jobs are being added or processed.",
-        without_passwords(advice, keep_users=True),
+        seen=without_passwords(f"{error.what}: {error.why}"),
+        why="If your application cannot connect either, no jobs are being added or processed.",
+        do=without_passwords(advice, keep_users=True),
     )
 
 

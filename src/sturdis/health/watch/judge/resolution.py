@@ -159,7 +159,7 @@ def _failed_advice(
         )
         return steps(retry, step(other_errors_hint, queue_task(commands, "show", queue)))
     purpose = "list the jobs that failed during the incident, and decide which ones to retry"
-    return reruns.find_step(purpose, queue, commands, period, "failed")
+    return reruns.find_step(purpose, queue, commands, jobs=period, state="failed")
 
 
 def _dropped(counts: IncidentCounts, failed: int, stored_failures: int) -> str:

@@ -63,13 +63,19 @@ def describe(context: QueueContext, name: str, backoff: Backoff) -> Diagnosis:
     )
     inspect = "list the jobs with their errors, and fix the cause"
     finding = Diagnosis(
-        RETRYING,
-        Severity.CRITICAL if context.record.is_main_name(name) else Severity.SERIOUS,
-        f"{noun}s are failing every attempt",
-        f"{queue}: {evidence}",
-        "Until a job has used all its attempts, BullMQ counts it as delayed, not as failed.",
-        steps(
-            reruns.find_step(inspect, queue, context.commands, affected, "delayed"),
+        id=RETRYING,
+        severity=Severity.CRITICAL if context.record.is_main_name(name) else Severity.SERIOUS,
+        what=f"{noun}s are failing every attempt",
+        seen=f"{queue}: {evidence}",
+        why="Until a job has used all its attempts, BullMQ counts it as delayed, not as failed.",
+        do=steps(
+            reruns.find_step(
+                purpose=inspect,
+                queue=queue,
+                commands=context.commands,
+                jobs=affected,
+                state="delayed",
+            ),
             reruns.promote_step(PROMOTE, queue, context.commands, [affected]),
         ),
         since=backoff.since,

@@ -199,7 +199,11 @@ def _missed_run(context: QueueContext, name: str, interval: float) -> Diagnosis 
             return None
     absent_seconds = context.now - last_run
     return expected.no_run(
-        context.queue, name, absent_seconds, last_run + interval, context.commands
+        context.queue,
+        name,
+        silence=absent_seconds,
+        began=last_run + interval,
+        commands=context.commands,
     )
 
 
@@ -250,13 +254,13 @@ def _gone(schedules: Sequence[Schedule], context: QueueContext) -> Diagnosis:
         "Redis lost it, and the application has not added it again",
     )
     return Diagnosis(
-        SCHEDULER_GONE,
-        Severity.SERIOUS,
-        "a job scheduler is missing" if len(titles) == 1 else "job schedulers are missing",
-        f"{context.queue.name}: {listed(titles, MAX_NAMES_SHOWN)}, last seen "
+        id=SCHEDULER_GONE,
+        severity=Severity.SERIOUS,
+        what="a job scheduler is missing" if len(titles) == 1 else "job schedulers are missing",
+        seen=f"{context.queue.name}: {listed(titles, MAX_NAMES_SHOWN)}, last seen "
         f"{lasting(context.now - schedules[0].last_seen)} ago",
-        f"The scheduled jobs no longer run.\n{possible(causes)}",
-        "add the scheduler again, with upsertJobScheduler() or the repeat option of add()\n"
+        why=f"The scheduled jobs no longer run.\n{possible(causes)}",
+        do="add the scheduler again, with upsertJobScheduler() or the repeat option of add()\n"
         "If it was removed on purpose, "
         f"pass {expected.ignoring(context.queue.queue, SCHEDULER_GONE)}",
         since=schedules[-1].last_seen,
@@ -275,14 +279,14 @@ def _note_quiet_producer(context: QueueContext) -> None:
         return
     hint = expected.option(context.queue.queue, "runsEvery=1h")
     finding = Diagnosis(
-        PRODUCER_STOPPED,
-        Severity.MINOR,
-        "no new jobs are being added",
-        f"{context.queue.name}: no job was added for {lasting(context.now - arrivals.last)}",
-        possible(
+        id=PRODUCER_STOPPED,
+        severity=Severity.MINOR,
+        what="no new jobs are being added",
+        seen=f"{context.queue.name}: no job was added for {lasting(context.now - arrivals.last)}",
+        why=possible(
             ("there is no work", "the producer has stopped", "the producer uses another queue")
         ),
-        f"check the log of the application that adds these jobs\nTo get an alert, pass {hint}",
+        do=f"check the log of the application that adds these jobs\nTo get an alert, pass {hint}",
         since=arrivals.last,
     )
     context.unusual.append(finding)

@@ -27,12 +27,12 @@ def from_counts(context: QueueContext) -> Iterator[Diagnosis]:
     queue = context.queue
     if context.lacks_workers and not queue.after.is_paused:
         yield Diagnosis(
-            "workers.none",
-            Severity.CRITICAL,
-            "jobs are waiting, but no worker is connected",
-            f"{queue.name}: {jobs_are(queue.after.waiting)} waiting",
-            "A deployment may be replacing the workers. An alert follows if they stay away.",
-            "if no deployment is running, start the workers",
+            id="workers.none",
+            severity=Severity.CRITICAL,
+            what="jobs are waiting, but no worker is connected",
+            seen=f"{queue.name}: {jobs_are(queue.after.waiting)} waiting",
+            why="A deployment may be replacing the workers. An alert follows if they stay away.",
+            do="if no deployment is running, start the workers",
         )
 
     record = context.record
@@ -42,12 +42,12 @@ def from_counts(context: QueueContext) -> Iterator[Diagnosis]:
     is_old = context.now - (record.total.last_failed or 0) > FAILED_SECONDS
     if failed >= max(FEW, FAILING_SHARE * finished) and not has_recovered and not is_old:
         yield Diagnosis(
-            "jobs.failing",
-            Severity.CRITICAL,
-            "many jobs are failing",
-            f"{queue.name}: {failed} of the last {finished} jobs failed after all attempts",
-            "This rate is usual for the queue, or too few jobs have failed for an alert.",
-            step("list the errors", queue_task(context.commands, "show", queue.queue)),
+            id="jobs.failing",
+            severity=Severity.CRITICAL,
+            what="many jobs are failing",
+            seen=f"{queue.name}: {failed} of the last {finished} jobs failed after all attempts",
+            why="This rate is usual for the queue, or too few jobs have failed for an alert.",
+            do=step("list the errors", queue_task(context.commands, "show", queue.queue)),
         )
 
 

@@ -110,12 +110,12 @@ def _hidden(
         if name == CHECKS and reason in (reasons[other] for other in reasons.keys() - {CHECKS}):
             continue
         yield Diagnosis(
-            f"{UNSEEN}{name}",
-            Severity.SERIOUS,
-            f"{SUBJECTS.get(name, 'parts of the server')} could not be checked",
-            reason,
-            "Until this is fixed, problems in this area raise no alert.",
-            "check the credentials and permissions that the watcher uses\n"
+            id=f"{UNSEEN}{name}",
+            severity=Severity.SERIOUS,
+            what=f"{SUBJECTS.get(name, 'parts of the server')} could not be checked",
+            seen=reason,
+            why="Until this is fixed, problems in this area raise no alert.",
+            do="check the credentials and permissions that the watcher uses\n"
             f"Run the same checks from your machine:\n  {commands.sturdis('doctor')}",
         )
 
@@ -164,4 +164,12 @@ def _missed(
         "check its log, and restart it if it has stopped\n"
         f"Then check that it has reconnected:\n  {commands.redis('info', 'replication')}"
     )
-    yield Diagnosis(name, Severity.SERIOUS, what, evidence, why, advice, since=group.missed_since)
+    yield Diagnosis(
+        id=name,
+        severity=Severity.SERIOUS,
+        what=what,
+        seen=evidence,
+        why=why,
+        do=advice,
+        since=group.missed_since,
+    )

@@ -287,7 +287,14 @@ def _note_slowdown(context: QueueContext) -> None:
         evidence = f"{context.queue.name}: {sentences(*slowdowns)}"
         what = "jobs have become slower"
         context.unusual.append(
-            Diagnosis("jobs.slow", Severity.MINOR, what, evidence, SLOW_CAUSES, SLOW_FIX)
+            Diagnosis(
+                id="jobs.slow",
+                severity=Severity.MINOR,
+                what=what,
+                seen=evidence,
+                why=SLOW_CAUSES,
+                do=SLOW_FIX,
+            )
         )
 
 
@@ -333,4 +340,12 @@ def _backlog(context: QueueContext, backlog: Backlog) -> Diagnosis:
     show_command = queue_task(context.commands, "show", queue.queue)
     advice += f"\nCheck whether the backlog is shrinking:\n  {show_command}"
     advice += f"\n{expected.wait_hint(queue.queue, context.activity.wait)}"
-    return Diagnosis(BACKLOG, Severity.SERIOUS, what, evidence, why, advice, since=backlog.since)
+    return Diagnosis(
+        id=BACKLOG,
+        severity=Severity.SERIOUS,
+        what=what,
+        seen=evidence,
+        why=why,
+        do=advice,
+        since=backlog.since,
+    )

@@ -85,12 +85,12 @@ class Dispatcher:
     def findings(self) -> list[Diagnosis]:
         """Return a finding if the last heartbeat failed."""
         finding = Diagnosis(
-            "watch.heartbeat",
-            Severity.SERIOUS,
-            "heartbeat pings are failing",
-            self._state.heartbeat_failure,
-            "If the watcher stops, you may not be notified.",
-            f"check the heartbeat URL, then test it:\n  {sturdis()} watch --test",
+            id="watch.heartbeat",
+            severity=Severity.SERIOUS,
+            what="heartbeat pings are failing",
+            seen=self._state.heartbeat_failure,
+            why="If the watcher stops, you may not be notified.",
+            do=f"check the heartbeat URL, then test it:\n  {sturdis()} watch --test",
         )
         return [finding] if self._heartbeat and finding.seen else []
 

@@ -205,7 +205,13 @@ class Observer(AbstractContextManager["Observer"]):
             counters |= {str(queue): (counter, feed.now) for queue, counter in feed.tallies.items()}
         notified = (entry.finding for entry in self._open_findings if entry.notified_urgency)
         round_ = replace(round_, diagnoses=replace(round_.diagnoses, unseen=tuple(unavailable)))
-        round_ = rules.judge_round(round_, counters, notified, self._expectations, commands)
+        round_ = rules.judge_round(
+            round_,
+            tallies=counters,
+            notified=notified,
+            expectations=self._expectations,
+            commands=commands,
+        )
         self._end_round(round_)
         return round_
 

@@ -77,10 +77,13 @@ def chart(
 
     steps = _steps(axis, points, y)
     gaps = ((left, right) for left, right, value in steps if value is None)
-    shapes = [pages.band("gap", left, right, 0, height, title="no data") for left, right in gaps]
+    shapes = [
+        pages.band(kind="gap", left=left, right=right, top=0, height=height, title="no data")
+        for left, right in gaps
+    ]
     shapes += pages.curve("limit", _steps(axis, limit, y))
     shapes += pages.curve("value", steps, height)
-    shapes += _bands(axis, marks, "", 0, height)
+    shapes += _bands(axis, marks, kind="", top=0, height=height)
     value_axis = "".join(
         f'<line class="grid" x2="100%" y1="{y(value):g}" y2="{y(value):g}"/>'
         f'<text x="-6" y="{y(value) + 4:g}" text-anchor="end">{caption}</text>'
@@ -114,8 +117,10 @@ def timeline(axis: Axis, lanes: Mapping[str, Sequence[Mark]]) -> str:
     shapes, names = [], []
     for number, (name, marks) in enumerate(lanes.items(), 1):
         top = number * LANE - BAR - 3
-        shapes.append(pages.band("track", 0, WIDTH, top, BAR, title=name))
-        shapes += _bands(axis, marks, " lane", top, BAR)
+        shapes.append(
+            pages.band(kind="track", left=0, right=WIDTH, top=top, height=BAR, title=name)
+        )
+        shapes += _bands(axis, marks, kind=" lane", top=top, height=BAR)
         names.append(f'<text class="name" y="{top - 5}">{pages.text(name)}</text>')
     height = LANE * len(lanes) + 4
     return _svg("Incidents and events", height, _stretched(axis, height, shapes) + "".join(names))
@@ -142,7 +147,9 @@ def _bands(axis: Axis, marks: Sequence[Mark], kind: str, top: int, height: int) 
     for (left, right, _kind), mark in by_position.items():
         times = " to ".join(dict.fromkeys((when(mark.begin), when(mark.end))))
         title = ": ".join(filter(None, (mark.place, mark.what, times)))
-        yield pages.band(mark.kind + kind, left, right, top, height, title=title)
+        yield pages.band(
+            kind=mark.kind + kind, left=left, right=right, top=top, height=height, title=title
+        )
 
 
 def _stretched(axis: Axis, height: int, shapes: Iterable[str]) -> str:

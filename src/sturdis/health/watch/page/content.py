@@ -75,9 +75,11 @@ def page(
     """
     health = status.Assessment(view, now, concerns or {})
     try:
-        return _Page(view, health, history, now, choice).render()
+        return _Page(view=view, health=health, history=history, now=now, choice=choice).render()
     except OutputError as error:  # the findings matter most when the disk is full
-        return _Page(view, health, None, now, choice).render(f"{error.what}: {error.why}")
+        return _Page(view=view, health=health, history=None, now=now, choice=choice).render(
+            f"{error.what}: {error.why}"
+        )
 
 
 class _Page:

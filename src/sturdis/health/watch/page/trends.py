@@ -37,9 +37,21 @@ _SERIES = (
 def mark_of(finding: Diagnosis, end: float, *, is_event: bool = False) -> Mark | None:
     """Return the chart mark of an event or a problem; None for a configuration warning."""
     if is_event:
-        return Mark(f"{finding.severity.value} event", end, end, finding.what, finding.place)
+        return Mark(
+            kind=f"{finding.severity.value} event",
+            begin=end,
+            end=end,
+            what=finding.what,
+            place=finding.place,
+        )
     if is_problem(finding) and finding.since:
-        return Mark(finding.severity.value, finding.since, end, finding.what, finding.place)
+        return Mark(
+            kind=finding.severity.value,
+            begin=finding.since,
+            end=end,
+            what=finding.what,
+            place=finding.place,
+        )
     return None
 
 
@@ -90,7 +102,13 @@ class Trends(NamedTuple):
         ]
         marks = [mark for mark in self.marks if not mark.place]
         chart = charts.chart(
-            self.axis, used, marks, "Memory and its limit", HEIGHT, limit=limits, scale=scales.BYTES
+            self.axis,
+            points=used,
+            marks=marks,
+            label="Memory and its limit",
+            height=HEIGHT,
+            limit=limits,
+            scale=scales.BYTES,
         )
         if memory := self.view.memory:
             return _figure(human_bytes(memory.used), "memory", memory_limit(memory), chart)
@@ -115,7 +133,9 @@ class Trends(NamedTuple):
             was_higher = peak > (value or 0) and series.format(peak) != value_text
             note = f"max {series.format(peak)}" if was_higher else ""
             title = f"{name}: {series.label}"
-            chart = charts.chart(self.axis, points, marks, title, HEIGHT, scale=series.scale)
+            chart = charts.chart(
+                self.axis, points, marks, label=title, height=HEIGHT, scale=series.scale
+            )
             yield _figure(value_text, series.label, note, chart)
         yield "</div>"
 

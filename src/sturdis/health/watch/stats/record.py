@@ -80,7 +80,15 @@ class Record(Struct, omit_defaults=True):
     @classmethod
     def create(cls, since: float, now: float) -> "Record":
         """Create the record for a newly discovered queue whose events start at `since`."""
-        return cls(since, now, Runs(), Arrivals(since), Waits(), last_round=now, last_empty=since)
+        return cls(
+            since=since,
+            watched_since=now,
+            total=Runs(),
+            arrivals=Arrivals(since),
+            waits=Waits(),
+            last_round=now,
+            last_empty=since,
+        )
 
     def record_outcome(self, *, has_failed: bool) -> None:
         """Add a finished job to `latest_failures`."""

@@ -364,7 +364,14 @@ class Tally:
         for scheduler in new:
             name = without_ids(to_text(scheduler.name or scheduler.id))
             is_finite = bool(scheduler.limit or scheduler.end_ms)
-            schedule = Schedule(str(scheduler), name, now, now, 0, is_finite)
+            schedule = Schedule(
+                title=str(scheduler),
+                job_name=name,
+                first_seen=now,
+                last_seen=now,
+                next_run=0,
+                is_finite=is_finite,
+            )
             schedules[to_text(scheduler.id)] = schedule
         for member, schedule in [*schedules.items()]:
             due = due_ms.get(to_bytes(member))
@@ -435,13 +442,13 @@ class Tally:
         not_due = delayed - snapshot.due
         record.delays.advance(now, not_due, self._delays, completed=completed, every=self.every)
         activity = QueueActivity(
-            record.since,
-            record.total.snapshot(),
-            JobFigures(completed, failed, self._removed, retried=self._retried),
-            self.kinds["active"],
-            {name: runs.snapshot() for name, runs in names},
-            [_scheduler_figures(schedule) for schedule in record.schedules.values()],
-            wait,
+            since=record.since,
+            total=record.total.snapshot(),
+            recent=JobFigures(completed, failed, self._removed, retried=self._retried),
+            started=self.kinds["active"],
+            names={name: runs.snapshot() for name, runs in names},
+            schedulers=[_scheduler_figures(schedule) for schedule in record.schedules.values()],
+            wait=wait,
             is_complete=self.is_complete,
             settled=self.settled,
             failed_names=self._failed_names,

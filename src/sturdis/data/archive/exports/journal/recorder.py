@@ -429,7 +429,15 @@ class Recorder:
     def _new_block(self, queue: Queue, cursor: str = "") -> Block:
         db = self._to_stored_queue(queue).db or 0
         major = None if queue in self._follower.cursors else BULL
-        return Block(queue.prefix, queue.name, db, clock.now_ms(), cursor, cursor, major=major)
+        return Block(
+            prefix=queue.prefix,
+            queue=queue.name,
+            db=db,
+            time_ms=clock.now_ms(),
+            after=cursor,
+            cursor=cursor,
+            major=major,
+        )
 
     def _poll(self, masters: Masters, *, had_events: bool) -> bool:
         """Poll for changes that emit no event. Return whether the events must be read next."""

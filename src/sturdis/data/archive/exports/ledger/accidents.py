@@ -131,7 +131,11 @@ def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> F
             followed = _await_bull(store, table, is_running=is_running)
             now_ms = clock.now_ms()
             later = LaterState(
-                now_ms, now_ms, states, live.counters(server.masters), newest.time_ms
+                time_ms=now_ms,
+                end_ms=now_ms,
+                queues=states,
+                counters=live.counters(server.masters),
+                previous_ms=newest.time_ms,
             )
             findings = conclude(store, table, later, server, into=into, followed=followed)
             return replace(findings, coverage=coverage)
@@ -269,7 +273,7 @@ def _catch_up(table: JobTable, entry: QueueEntry, server: Paired, now: QueueStat
         table.record_gap(entry, "unsubscribed", clock.now_ms())
         return
     with server.select(entry.name) as (link, queue):
-        evidence.catch_up(table, entry, link, queue, now.progress if now else Progress())
+        evidence.catch_up(table, entry, link, queue=queue, now=now.progress if now else Progress())
 
 
 def _states(table: JobTable, server: Paired) -> dict[Queue, QueueState]:

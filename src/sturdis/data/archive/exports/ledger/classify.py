@@ -145,7 +145,7 @@ def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) 
             group.doubts[row.serial] = "vanished"
             group.offered += 1
         else:
-            _add_unfinished(group, row, job, entry, cause, may_have_run=may_have_run)
+            _add_unfinished(group, row, job, entry=entry, cause=cause, may_have_run=may_have_run)
             if cause == "silent":
                 causes.newest_silent = max(causes.newest_silent, row.serial)
     return causes
@@ -347,7 +347,7 @@ def _kinds_of_causes(
         "unplaced": "del",
         "cleaned": "clean",
         "removed": "remove",
-        "silent": _kind_of_silent(table, entry, server, causes, due_in_gap),
+        "silent": _kind_of_silent(table, entry, server, causes=causes, due_in_gap=due_in_gap),
         "unseen": UNKNOWN,
         "traceless": UNKNOWN,
     }

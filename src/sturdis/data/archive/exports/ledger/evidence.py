@@ -195,7 +195,7 @@ def see_server(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> 
             entry.present_schedulers.update(scheduler_of(job.id) for job in page)
         else:
             identities = [(job.id, job.timestamp) for job in page]
-            finished += _see_hashes(table, entry, link, queue, identities)
+            finished += _see_hashes(table, entry, link, queue=queue, jobs=identities)
     _apply_new_events(table, entry, link, queue)
 
     # If there are more job hashes than list and set entries, some jobs are orphaned.
@@ -224,7 +224,7 @@ def _all_exist(entry: QueueEntry, link: Link, queue: Queue, jobs: Sequence[_Cand
 def _apply_new_events(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
     """Apply the events that arrived during the read, and mark their jobs as present."""
     step = table.step
-    catch_up(table, entry, link, queue, live.progress(link, queue))
+    catch_up(table, entry, link, queue=queue, now=live.progress(link, queue))
     table.update(entry, "presence = 'present'", "step > ? AND NOT is_displaced", step)
 
 

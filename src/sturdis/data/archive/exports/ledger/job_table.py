@@ -191,7 +191,9 @@ class JobTable:
     ) -> None:
         """Record that events are missing at this point; see `Gap`."""
         self.step += 1
-        entry.gaps.append(Gap(kind, self.step, time_ms, is_blind, pace))
+        entry.gaps.append(
+            Gap(kind=kind, step=self.step, time_ms=time_ms, is_blind=is_blind, pace=pace)
+        )
 
     def apply(self, block: Block, *, is_early: bool = True) -> None:
         """Apply a block of changes to a queue, ignoring changes that were already applied."""
@@ -527,7 +529,9 @@ class JobTable:
         if place is not None:
             job = replace(job, state=state, place=place)
         elif step:
-            job = unread.moved(job, state, to_text(detail), order(event)[0], step)
+            job = unread.moved(
+                job, state, detail=to_text(detail), time_ms=order(event)[0], counter=step
+            )
         owner, held = entry.held.get(job.fields.get("deid", ""), ("", []))
         if owner == job.id and job.state not in FINISHED:
             job = replace(job, deduplication=[job.fields["deid"], "-1", *held])

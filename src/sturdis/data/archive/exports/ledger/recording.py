@@ -140,10 +140,12 @@ def conclude(
     kinds = sorted(by_kind, key=lambda kind: (kind not in LOSSES, detected_ms[kind], kind))
     for time_ms, kind in enumerate(kinds, start=later.previous_ms):
         deletion = Accident(kind=kind, base_ms=table.base.time_ms, noticed_ms=detected_ms[kind])
-        record = _store(table, by_kind[kind], later, into, deletion, time_ms=time_ms)
+        record = _store(
+            table, groups=by_kind[kind], later=later, into=into, deletion=deletion, time_ms=time_ms
+        )
         deletions.append(record)
         if loss := _loss(record, by_kind[kind]):
-            came_back = _came_back(store, table, later, server, kind)
+            came_back = _came_back(store, table, later, server=server, kind=kind)
             losses.append(replace(loss, file=table.file, came_back=came_back))
     logger.debug("compared with the last export: queues=%d losses=%d", len(by_queue), len(losses))
 
@@ -153,7 +155,13 @@ def conclude(
         adopted += [(time_ms, name) for time_ms in entry.adopted]
         if any(gap.is_data_loss for gap in entry.gaps):
             affected_queues.append(name)
-    return Findings(deletions, losses, [*_missed(table, later)], adopted, affected_queues)
+    return Findings(
+        accidents=deletions,
+        losses=losses,
+        missed=[*_missed(table, later)],
+        adopted=adopted,
+        hit=affected_queues,
+    )
 
 
 def _as_evicted(by_queue: Mapping[Queue, ServerEvidence]) -> dict[Queue, ServerEvidence]:

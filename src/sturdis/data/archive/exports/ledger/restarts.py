@@ -68,7 +68,7 @@ def judge_bull_queues(
         cutoffs[entry.name] = cutoff
         if None not in increments:
             cutoff = _raise_cutoff(
-                table, entry, step, cutoff, counter - sum(filter(None, increments))
+                table, entry, step, cutoff=cutoff, counter=counter - sum(filter(None, increments))
             )
         raised_cutoffs[entry.name] = cutoff
         entry.kept_number = cutoff.kept_number

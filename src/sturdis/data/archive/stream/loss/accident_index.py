@@ -234,14 +234,26 @@ class Counter:
 
     def _count_in_states(self, offset: int, deletion: Deletion) -> int | None:
         if self._states is None:
-            self._states = Replay(self._store, self._chain, offset, StateKeys(), self._checkpoint)
+            self._states = Replay(
+                store=self._store,
+                chain=self._chain,
+                offset=offset,
+                model=StateKeys(),
+                checkpoint=self._checkpoint,
+            )
         before, db = self._states.advance(offset), deletion.db or 0
         sizes = [before.count_jobs(db, deletion.base + b":" + state) for state in deletion.states]
         return None if None in sizes else sum(filter(None, sizes))
 
     def _count_in_databases(self, offset: int, deletion: Deletion) -> int:
         if self._inventory is None:
-            self._inventory = Replay(self._store, self._chain, offset, Census(), self._checkpoint)
+            self._inventory = Replay(
+                store=self._store,
+                chain=self._chain,
+                offset=offset,
+                model=Census(),
+                checkpoint=self._checkpoint,
+            )
         before = self._inventory.advance(offset)
         return sum(
             sum(1 for _job in before.jobs(queue))

@@ -117,7 +117,13 @@ class Trace(Struct, frozen=True):
             deletion for deletion in self.deletions if not deletion.base or deletion.base in bases
         )
         pauses = tuple(pause for pause in self.pauses if pause[1] in bases)
-        return Trace(self.history, self.offset, self.time_ms, deletions, pauses)
+        return Trace(
+            history=self.history,
+            offset=self.offset,
+            time_ms=self.time_ms,
+            deletions=deletions,
+            pauses=pauses,
+        )
 
 
 class Event(Struct):
@@ -439,7 +445,14 @@ class _Group(Struct):
         jobs = max(self.hashes, self.listed)
         if self.event is None or kind == "obliterate":
             first = self.pause if self.pause and kind == "obliterate" else unit
-            self.event = Event(kind, db, base, first.history, first.offset, first.time_ms)
+            self.event = Event(
+                kind=kind,
+                db=db,
+                base=base,
+                history=first.history,
+                offset=first.offset,
+                time_ms=first.time_ms,
+            )
         elif self.event.kind == "remove":  # single jobs do not hide a drain of a paused queue
             self.event.kind = kind
         self.event.jobs = jobs
@@ -468,7 +481,13 @@ def traces(units: Iterable[Unit], detector: Detector) -> Iterator[Trace]:
         deletions = tuple(detector.find_deletions(unit))
         pauses = () if deletions else tuple(detector.find_pauses(unit))
         if deletions or pauses:
-            yield Trace(unit.history, unit.offset, unit.time_ms, deletions, pauses)
+            yield Trace(
+                history=unit.history,
+                offset=unit.offset,
+                time_ms=unit.time_ms,
+                deletions=deletions,
+                pauses=pauses,
+            )
 
 
 def grouped(found: Iterable[Trace]) -> Iterator[Event]:

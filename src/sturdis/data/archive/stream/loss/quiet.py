@@ -30,7 +30,14 @@ def of_events(events: Iterable[Event], expected: Expectations) -> Iterator[Quiet
         queue = at_base(event.base, event.db or None) if event.base else None
         if queue and is_quiet(event, queue, expected):
             file = losses.file_of(event.history, event.end)
-            yield QuietLoss(event.kind, event.position, event.time_ms, file, [queue], event.jobs)
+            yield QuietLoss(
+                cause=event.kind,
+                position=event.position,
+                time_ms=event.time_ms,
+                file=file,
+                queues=[queue],
+                jobs=event.jobs,
+            )
 
 
 def is_restored(link: Link, loss: QuietLoss) -> bool:

@@ -67,7 +67,13 @@ class Replay(Generic[_Model]):
             self.model.load(db, key.name, key)
         later_segments = [entry for entry in chain.segments if entry.next_number > snapshot.number]
         return self._iter_units(
-            segments.read_chained(store, chain, later_segments, snapshot.number, record.chain_end)
+            segments.read_chained(
+                store,
+                chain,
+                objects=later_segments,
+                number=snapshot.number,
+                before=record.chain_end,
+            )
         )
 
     def _iter_units(self, stream: Iterator[Segment]) -> Iterator[Unit]:

@@ -156,7 +156,11 @@ def update(
     for before, chain in zip([None, *chains], chains, strict=False):
         if chain.name < review.chain:
             continue
-        with closing(_Reader(store, chain, review, expected, checkpoint)) as reader:
+        with closing(
+            _Reader(
+                store=store, chain=chain, review=review, expected=expected, checkpoint=checkpoint
+            )
+        ) as reader:
             if chain.name > review.chain:
                 if before is not None:
                     reader.read_gap(before)
@@ -269,7 +273,11 @@ class _Reader:
                     self.close()  # replaying from the later snapshot is faster
                 if self._replay is None:
                     self._replay = Replay(
-                        self._store, self._chain, offset, Census(), self._checkpoint
+                        store=self._store,
+                        chain=self._chain,
+                        offset=offset,
+                        model=Census(),
+                        checkpoint=self._checkpoint,
                     )
                 return self._replay.advance(offset)
         except _UnreadableError:
@@ -297,7 +305,14 @@ class _Reader:
         if (queues := [queue for queue, jobs in failed.items() if jobs]) and not is_loss:
             file = losses.file_of(loss.position.rpartition(":")[0], loss.offset)
             jobs = sum(failed.values())
-            quiet = QuietLoss(loss.cause, loss.position, loss.time_ms, file, queues, jobs)
+            quiet = QuietLoss(
+                cause=loss.cause,
+                position=loss.position,
+                time_ms=loss.time_ms,
+                file=file,
+                queues=queues,
+                jobs=jobs,
+            )
             earlier = [other for other in self._review.of_failed_jobs if other != quiet]
             self._review.of_failed_jobs = [*earlier, quiet][-KEPT_QUIET:]
 
@@ -306,14 +321,26 @@ class _Reader:
         first = self._chain.snapshots[0]
         last = before.last
         position = layout.position(before.history, last.offset)
-        loss = Loss("restart", before.name, position, last.time_ms, self._chain.name)
+        loss = Loss(
+            cause="restart",
+            chain=before.name,
+            position=position,
+            time_ms=last.time_ms,
+            next_chain=self._chain.name,
+        )
         try:
             with _reading(), ExitStack() as stack:
                 after = self._get_inventory_at(first.offset)
                 for lost in self._list_lost_queues():
                     after.subtract_present_jobs(lost)
                 self._populate_gap_details(loss, before)
-                replay = Replay(self._store, before, loss.offset, Census(), self._checkpoint)
+                replay = Replay(
+                    store=self._store,
+                    chain=before,
+                    offset=loss.offset,
+                    model=Census(),
+                    checkpoint=self._checkpoint,
+                )
                 stack.callback(replay.model.close)
                 are_keys_jobs = self._compare(loss, replay.advance(loss.offset), after)
                 if are_keys_jobs or self._have_keys_expired(loss, before):
@@ -378,7 +405,9 @@ class _Reader:
         for queue, comparison in comparisons.items():
             if comparison.events is not None or not comparison.gone:
                 continue
-            census.locate_missing_jobs(queue, before, after, comparison, first.time_ms)
+            census.locate_missing_jobs(
+                queue, before, after, comparison=comparison, time_ms=first.time_ms
+            )
             growth = after.get_id_counter(queue) - before.get_id_counter(queue)
             has_kept_counter = isinstance(record.increments, int) and growth >= record.increments
             # The server was not rolled back, so the jobs have run or were cancelled.
@@ -395,7 +424,13 @@ class _Reader:
         if not is_far_less(loss.keys_after, loss.keys_before):
             return False
         with closing(Expiries(loss.time_ms, self._chain.snapshots[0].time_ms)) as expiries:
-            replay = Replay(self._store, before, loss.offset, expiries, self._checkpoint)
+            replay = Replay(
+                store=self._store,
+                chain=before,
+                offset=loss.offset,
+                model=expiries,
+                checkpoint=self._checkpoint,
+            )
             expired = replay.advance(loss.offset).count()
         return not is_far_less(loss.keys_after, loss.keys_before - expired)
 
@@ -452,7 +487,9 @@ class _Reader:
         is_all = any(name == b"FLUSHALL" for name, _db in flushed)
         chain = self._chain.name
         cause = _FLUSHES[b"FLUSHALL" if is_all else b"FLUSHDB"]
-        loss = Loss(cause, chain, unit.position, unit.time_ms, chain)
+        loss = Loss(
+            cause=cause, chain=chain, position=unit.position, time_ms=unit.time_ms, next_chain=chain
+        )
         failed = {}
         try:
             with _reading():
@@ -491,7 +528,13 @@ class _Reader:
                 logger.debug("%s: %s is allowed by a per-queue rule", queue, cause)
                 continue
             chain = self._chain.name
-            loss = Loss(cause, chain, event.position, event.time_ms, chain)
+            loss = Loss(
+                cause=cause,
+                chain=chain,
+                position=event.position,
+                time_ms=event.time_ms,
+                next_chain=chain,
+            )
             # An earlier step of this event could not be read, which is already reported.
             if any(old.unknown and old.position == loss.position for old in self._review.losses):
                 continue

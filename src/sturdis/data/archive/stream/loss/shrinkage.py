@@ -103,7 +103,13 @@ class Shrinkage(Struct, frozen=True):
             is_narrow = self.is_partly_accepted or self.cause in OF_ONE_QUEUE
             lost = [missing.name for missing in self.queues]
             target = losses.target_for(target, lost)
-            return losses.advice(store, self.position, target, lost if is_narrow else [], options)
+            return losses.advice(
+                store,
+                point=self.position,
+                target=target,
+                only=lost if is_narrow else [],
+                options=options,
+            )
         if self.held_chain:
             return f"the backup keeps --to {self.position} until you acknowledge the loss: {accept}"
         restore = PLAIN.sturdis("restore", store, "--to", self.position, "--dry-run")
@@ -178,8 +184,8 @@ def of_jobs(loss: Loss) -> Shrinkage:
         for lost in loss.queues
     )
     return Shrinkage(
-        loss.next_chain, loss.keys_before, loss.keys_after, loss.position, loss.time_ms, loss.cause,
-        loss.chain, queues, loss.unknown, loss.is_partly_accepted, loss.came_back,
+        chain=loss.next_chain, keys_before=loss.keys_before, keys_after=loss.keys_after, position=loss.position, time_ms=loss.time_ms, cause=loss.cause,
+        held_chain=loss.chain, queues=queues, unknown=loss.unknown, is_partly_accepted=loss.is_partly_accepted, came_back=loss.came_back,
     )  # fmt: skip
 
 

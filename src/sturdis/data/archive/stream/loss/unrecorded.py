@@ -67,7 +67,7 @@ class _LiveCensus(Census):
             last = events.extent(link, queue).last
             if order(last) <= since:
                 return Events(has_entry=order(last) == since)
-            new_events = events.read_range(link, queue, "XRANGE", start, last)
+            new_events = events.read_range(link, queue, verb="XRANGE", first=start, last=last)
             entries: list[tuple[EventId, Mapping[bytes, bytes]]] = [
                 (order(event.id), event.fields) for event in new_events
             ]
@@ -100,7 +100,9 @@ def find_lost_queues(store: Store, chain: Chain, link: Link) -> list[tuple[Cause
 def _compare(store: Store, chain: Chain, link: Link) -> Iterator[tuple[Cause, LostQueue]]:
     offset = segments.end_place(store, chain).offset
     with closing(Census()) as before, closing(_LiveCensus(link)) as after:
-        Replay(store, chain, offset, before, lambda: None).advance(offset)
+        Replay(
+            store=store, chain=chain, offset=offset, model=before, checkpoint=lambda: None
+        ).advance(offset)
         for queue in before.queues():
             if (queue.db or 0) in before.staging or not before.has_unfinished(queue):
                 continue

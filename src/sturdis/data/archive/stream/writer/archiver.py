@@ -170,7 +170,13 @@ class Archiver:
             self.indexer.running(),
         ):
             while not stop.is_set():
-                session = Session(self, position, uploads, background, stop)
+                session = Session(
+                    archiver=self,
+                    position=position,
+                    uploads=uploads,
+                    background=background,
+                    stop=stop,
+                )
                 try:
                     if is_outdated:
                         session.position, is_outdated = self._open_archive(), False
@@ -209,11 +215,11 @@ class Archiver:
             position = None
         if position is not None and not has_new_keys:
             self.chain_watch = ChainWatch(
-                self.store,
-                chains[-1],
-                self.watch,
-                self.losses.start_review,
-                self.losses.try_advance,
+                store=self.store,
+                chain=chains[-1],
+                seconds=self.watch,
+                listed=self.losses.start_review,
+                keep_up=self.losses.try_advance,
             )
         last_times = (chain.last.time_ms for chain in chains if chain.snapshots)
         ends = (

@@ -125,7 +125,13 @@ class LossWatch:
         started_at = time.thread_time()
         try:
             current = self._review = self._review or review.load(self._store, sizes)
-            review.update(self._store, current, sizes, self._quiet, self._checkpoint)
+            review.update(
+                self._store,
+                review=current,
+                sizes=sizes,
+                quiet=self._quiet,
+                checkpoint=self._checkpoint,
+            )
             job_losses = [shrinkage.of_jobs(loss) for loss in current.losses]
             self._compare_keys(current, sizes)
         except _StoppedError:

@@ -134,7 +134,11 @@ class Baseline(Struct, frozen=True):
             return None
         snapshot, test_result = outcome.renewed, outcome.proven.proof
         return Baseline(
-            self.chain, outcome.snapshot_offset, snapshot.size, snapshot.time_ms / 1000, test_result
+            chain=self.chain,
+            offset=outcome.snapshot_offset,
+            size=snapshot.size,
+            maintained=snapshot.time_ms / 1000,
+            proof=test_result,
         )
 
 
@@ -153,7 +157,13 @@ def read_baseline(store: Store) -> Baseline | None:
                 else chains[0].started_ms
             )
             maintained = min(tested_ms, record.time_ms) / 1000
-            return Baseline(chains[-1].name, record.offset, record.size, maintained, test_result)
+            return Baseline(
+                chain=chains[-1].name,
+                offset=record.offset,
+                size=record.size,
+                maintained=maintained,
+                proof=test_result,
+            )
     return None
 
 

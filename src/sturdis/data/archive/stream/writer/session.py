@@ -146,11 +146,11 @@ class Session:
             archiver.known, archiver.stored = self.position.chain, self.position
             archiver.report_progress(
                 Followed(
-                    server.server,
-                    is_full_resync,
-                    self.position.time_ms,
-                    self.position.chain,
-                    server.info.get("run_id", ""),
+                    server=server.server,
+                    anew=is_full_resync,
+                    time_ms=self.position.time_ms,
+                    chain=self.position.chain,
+                    process=server.info.get("run_id", ""),
                 )
             )
             pending = Pending(self.position.offset, self.position.db)
@@ -191,7 +191,13 @@ class Session:
         archiver, store = self._archiver, self._archiver.store
         address = archiver.recorded_as or str(archiver.address.without_login())
         histories = (reply.history, *server.replication_ids)
-        successor = Successor(address, histories, archiver.known, archiver.claimed, archiver.ended)
+        successor = Successor(
+            address=address,
+            histories=histories,
+            known=archiver.known,
+            claimed=archiver.claimed,
+            ended=archiver.ended,
+        )
         archiver.ended = succession.end_last(store, successor, self._stop, archiver.lease.confirm)
         self.position = None  # a chain that was ended is not resumed
         existing_chains = frozenset(
@@ -209,9 +215,9 @@ class Session:
         upload = SnapshotUpload(server.read_snapshot())
         store.upload(chain.snapshot_name(start), upload)
         record = SnapshotRecord(
-            reply.history, reply.offset, started_ms, server.server, server.keys, upload.size,
-            upload.sha256, upload.sha256, server.stream_db, address,
-            stamp.clock_ms if stamp.is_ahead else UNSET,
+            history=reply.history, offset=reply.offset, time_ms=started_ms, server=server.server, keys=server.keys, size=upload.size,
+            sha256=upload.sha256, chained=upload.sha256, db=server.stream_db, address=address,
+            clock_ms=stamp.clock_ms if stamp.is_ahead else UNSET,
             from_aof=rollbacks.has_replayed_aof(server.info) or UNSET,
             increments=self._count_increments(server) if existing_chains else UNSET,
         )  # fmt: skip
@@ -219,10 +225,20 @@ class Session:
         succession.require_alone(store, chain, existing_chains)
         store.create(chain.record_name(start), segments.packed_record(record))
         archiver.chain_watch = ChainWatch(
-            store, chain, archiver.watch, archiver.losses.start_review, archiver.losses.try_advance
+            store=store,
+            chain=chain,
+            seconds=archiver.watch,
+            listed=archiver.losses.start_review,
+            keep_up=archiver.losses.try_advance,
         )
         return Position(
-            chain.name, reply.history, 1, reply.offset, record.db, started_ms, upload.sha256
+            chain=chain.name,
+            history=reply.history,
+            number=1,
+            offset=reply.offset,
+            db=record.db,
+            time_ms=started_ms,
+            previous=upload.sha256,
         )
 
     def _count_increments(self, server: Primary) -> int | UnsetType:
@@ -321,18 +337,31 @@ class Session:
         end, db, time_ms = pending.end, pending.db, stamp.time_ms
         body = (wire.select(pending.first_db), pending.pop_complete())
         head = SegmentHead(
-            start.number, start.history, start.offset, end, db, time_ms, start.previous,
-            sum(map(len, body)), self._keys.sample(), stamp.clock_ms if stamp.is_ahead else UNSET,
+            number=start.number, history=start.history, start=start.offset, end=end, db=db, time_ms=time_ms, previous=start.previous,
+            size=sum(map(len, body)), keys=self._keys.sample(), clock_ms=stamp.clock_ms if stamp.is_ahead else UNSET,
         )  # fmt: skip
         content, sha256 = segments.compress_segment(head, body)
         next_position = Position(
-            start.chain, start.history, start.number + 1, end, db, time_ms, sha256
+            chain=start.chain,
+            history=start.history,
+            number=start.number + 1,
+            offset=end,
+            db=db,
+            time_ms=time_ms,
+            previous=sha256,
         )
         name = f"{start.chain}/{SegmentObject(Place(start.number, start.offset, start.time_ms))}"
         attempt = self._uploads.submit(self._store_segment, name, content, stamp)
         self._last_segment_at = time.monotonic()
         since = self._pending_since or self._last_segment_at
-        self._upload = _Upload(name, content, next_position, attempt, stamp, since)
+        self._upload = _Upload(
+            name=name,
+            content=content,
+            after=next_position,
+            attempt=attempt,
+            stamp=stamp,
+            since=since,
+        )
         self._pending_since = None
 
     def _store_segment(self, name: str, content: bytes, stamp: Stamp) -> None:

@@ -52,7 +52,13 @@ def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
     last, link = chain_end
     number = last.number + 1 if isinstance(last, SegmentHead) else chain.snapshots[-1].number
     return Position(
-        chain.name, last.history, number, link.offset, last.db, last.time_ms, link.sha256
+        chain=chain.name,
+        history=last.history,
+        number=number,
+        offset=link.offset,
+        db=last.db,
+        time_ms=last.time_ms,
+        previous=link.sha256,
     )
 
 
@@ -72,7 +78,9 @@ def end_last(
         return None
     position = position_at_end(store, complete_chains)
     if server.known != complete_chains[-1].name:
-        _require_same(store, complete_chains[-1], position, server, stop)
+        _require_same(
+            store, last_chain=complete_chains[-1], position=position, server=server, stop=stop
+        )
     confirm()
     return (
         position
@@ -125,14 +133,14 @@ def _write_end_marker(store: Store, position: Position) -> Position:
     """Store an empty segment where the next one would be."""
     body = wire.select(position.db)
     head = SegmentHead(
-        position.number,
-        position.history,
-        position.offset,
-        position.offset,
-        position.db,
-        position.time_ms,
-        position.previous,
-        len(body),
+        number=position.number,
+        history=position.history,
+        start=position.offset,
+        end=position.offset,
+        db=position.db,
+        time_ms=position.time_ms,
+        previous=position.previous,
+        size=len(body),
     )
     content, sha256 = segments.packed_segment(head, body)
     name = f"{position.chain}/{SegmentObject(Place(position.number, position.offset, position.time_ms))}"
