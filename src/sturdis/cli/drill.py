@@ -11,7 +11,6 @@ import click
 from click.core import ParameterSource
 from msgspec import structs
 
-from sturdis import former
 from sturdis.cli.shared import completion, progress, screen
 from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import (
@@ -433,6 +432,3 @@ def _undone_text(steps: "Sequence[Step]") -> str:
 def step_values(step: "Step") -> Mapping[str, object]:
     """Convert an undo step to a JSON-serializable dict."""
     return {"step": step.__struct_config__.tag, **structs.asdict(step)}
-
-
-former.forward(__name__)

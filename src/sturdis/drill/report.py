@@ -11,7 +11,6 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from sturdis import former
 from sturdis.drill import ledger
 from sturdis.drill import verdict as verdicts
 from sturdis.drill.events import Acknowledged, Done, Event, InDoubt, Phase, Rejected, Survey
@@ -409,6 +408,3 @@ def values(report: Report) -> Mapping[str, object]:
         "doubled": [asdict(job) for job in report.doubled],
         "folder": report.folder,
     }
-
-
-former.forward(__name__)

@@ -1,4 +1,4 @@
-"""Keeps public names importable from where earlier releases had them; docs/upgrading.md.
+"""Keeps the public names of earlier releases working. See docs/upgrading.md.
 
 The tables in `moved/` list those names. All modules are below `sturdis`:
 
@@ -6,8 +6,9 @@ The tables in `moved/` list those names. All modules are below `sturdis`:
     "today's module" = "name former_name=todays_name"
     "another module" = "*"    # all other names
 
-A former module needs no file. A module that still exists, and has lost names, ends with
-`former.forward(__name__)`. The tables are read only when a name or a module is missing.
+An import hook serves them, so a former module needs no file, and a module that has lost names needs
+no extra code. The tables are read only when a name or a module is missing. Renamed methods are
+listed in `renamed_methods.py`.
 
 Using a moved name warns, unless `documented.txt` lists its module. Importing a module never warns,
 so that tools which import every module stay quiet.
@@ -20,6 +21,13 @@ from collections.abc import Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
+from typing import TYPE_CHECKING, Any, cast
+
+from sturdis.former.method_aliases import add_method_aliases
+
+if TYPE_CHECKING:
+    # Importing this base class at run time would cost every command several milliseconds.
+    from importlib.abc import Loader
 
 PACKAGE = "sturdis"
 
@@ -149,8 +157,27 @@ class _FormerModule(ModuleType):
         return sorted({*vars(self), *_public(self)})
 
 
+class _ForwardingLoader:
+    """Wraps a module's regular loader, and adds the former names once the module is loaded."""
+
+    def __init__(self, spec: ModuleSpec) -> None:
+        self._spec = spec
+        self._loader: Any = spec.loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        # Libraries that read package data may depend on the loader's type.
+        module.__loader__ = self._spec.loader = self._loader
+        self._loader.exec_module(module)
+        add_method_aliases(module)
+        if "__getattr__" not in vars(module):
+            forward(module.__name__)
+
+
 class _Finder:
-    """Finds and loads the former modules that have no file."""
+    """Finds all modules of the package, and loads the former ones that have no file."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, *_target: object, **_options: object
@@ -158,11 +185,11 @@ class _Finder:
         if not name.startswith(f"{PACKAGE}."):
             return None
         if spec := _spec_on_disk(name, path or ()):
+            spec.loader = cast("Loader", _ForwardingLoader(spec))
             return spec
         if not _is_former(name):
             return None
-        # Deriving from importlib.abc.Loader would cost every command several milliseconds.
-        return ModuleSpec(name, self, is_package=_is_package(name))  # type: ignore[arg-type]
+        return ModuleSpec(name, cast("Loader", self), is_package=_is_package(name))
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         return _FormerModule(spec.name)

@@ -8,7 +8,6 @@ from typing import Literal
 
 from msgspec import Struct
 
-from sturdis import former
 from sturdis.access.bullmq import history, lists, reader, scripts
 from sturdis.access.bullmq.lists import WINDOW, ListCursor
 from sturdis.access.redis import budget
@@ -274,6 +273,3 @@ class Change:
             existing = lookup.existing_ids(self.link, self.queue, [*ids])
             return {*lookup.places_of(self.link, self.queue, self._state, existing)}
         return set()
-
-
-former.forward(__name__)

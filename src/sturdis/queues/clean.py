@@ -6,7 +6,6 @@ from functools import partial
 
 from msgspec import Struct, field
 
-from sturdis import former
 from sturdis.access.bullmq import discovery, lists, search
 from sturdis.access.bullmq.search import Progress
 from sturdis.access.redis import keyspace
@@ -254,6 +253,3 @@ def _delete(
         # The next page skips the jobs that are still there, such as children that a parent awaits.
         scores = ask(link, (("ZSCORE", key, job) for job in undeleted))
         skipped_count += sum(score is not None for score in scores)
-
-
-former.forward(__name__)

@@ -9,7 +9,6 @@ from itertools import accumulate, chain, groupby, islice
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from sturdis import former
 from sturdis.access.bullmq import discovery, lists, reader
 from sturdis.access.bullmq.failed import error_of
 from sturdis.access.bullmq.reader import Job
@@ -370,6 +369,3 @@ def change(
         link=link, action=action, queue=queue, export=export, release=release
     ).steps(selected.places)
     yield from accumulate(len(step.changed) for step in steps)
-
-
-former.forward(__name__)

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
-from sturdis import former
 from sturdis.access.bullmq import queues, search
 from sturdis.access.bullmq.search import SAMPLE
 from sturdis.access.local import clock
@@ -145,6 +144,3 @@ def _without_history(snapshot: QueueSnapshot) -> QueueFigures:
         queue=snapshot.queue, is_paused=snapshot.is_paused, events=snapshot.events, due=snapshot.due, added_ms=snapshot.added_ms or 0,
         failed=0, completed=0, counter=snapshot.counter, counts=dict(snapshot.counts),
     )  # fmt: skip
-
-
-former.forward(__name__)

@@ -8,7 +8,6 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from sturdis import former
 from sturdis.access.bullmq import restore_file
 from sturdis.access.bullmq.export_format import FixLine, encode
 from sturdis.access.bullmq.restore import run
@@ -82,6 +81,3 @@ def _fixes(path: Path, saved: Saved) -> Iterator[FixLine]:
     with restore_file.opened(path) as file:
         for offset in reversed(array("q", applied_offsets)):
             yield restore_file.line_at(file, offset, path, FixLine)
-
-
-former.forward(__name__)

@@ -1,5 +1,1 @@
 """The `sturdis doctor` command, defined in `main.py`."""
-
-from sturdis import former
-
-former.forward(__name__)

@@ -3,7 +3,6 @@
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
-from sturdis import former
 from sturdis.cli.doctor import plans
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import progress, screen
@@ -293,6 +292,3 @@ def _freed_text(result: "Freed") -> str:
     elif result.before.is_below_target:
         title, color = f"Nothing to delete: the memory of {result.target} is not full", "bold"
     return screen.lines(screen.headline(title, color), screen.paragraph(usage))
-
-
-former.forward(__name__)

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis import former
 from sturdis.errors import SturdisError
 
 if TYPE_CHECKING:
@@ -76,5 +75,3 @@ def _contexts(_ctx: click.Context) -> Iterable[str]:
 drills = _completer(_drills)
 environments = _completer(_environments)
 contexts = _completer(_contexts)
-
-former.forward(__name__)

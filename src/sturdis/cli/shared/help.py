@@ -7,7 +7,6 @@ from typing import Any, ClassVar
 
 import click
 
-from sturdis import former
 from sturdis.cli.shared import debug, suggestions
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import paint
@@ -228,6 +227,3 @@ def _targets_text(ctx: click.Context) -> str:
     formatter.write_text(ABOUT_TARGETS)
     write_options(formatter, ctx, "Connection options", shared_options())
     return formatter.getvalue().rstrip("\n")
-
-
-former.forward(__name__)

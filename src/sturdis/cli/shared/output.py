@@ -9,7 +9,6 @@ from typing import Any, TextIO
 
 import click
 
-from sturdis import former
 from sturdis.access import system
 from sturdis.cli.shared import live, screen, terminal
 from sturdis.errors import OutputError, SturdisError, UsageError
@@ -156,6 +155,3 @@ def prompt(question: str, **options: Any) -> Any:
     """Prompt for a value on stderr, passing `options` to `click.prompt`."""
     with live.paused():
         return click.prompt(question, err=True, **options)
-
-
-former.forward(__name__)

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
-from sturdis import former
 from sturdis.cli.shared import live
 from sturdis.cli.shared.live import clear, spinner
 from sturdis.cli.shared.output import Output
@@ -132,6 +131,3 @@ def show_copying(step: "CopyProgress") -> None:
         clear()
     else:
         show(step.doing, step.done, step.total, step.unit)
-
-
-former.forward(__name__)

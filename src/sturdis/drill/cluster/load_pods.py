@@ -57,6 +57,8 @@ LIBRARY_FILES = (
     "drill/load/python_bullmq.py",
     "errors.py",
     "former/__init__.py",
+    "former/method_aliases.py",
+    "former/renamed_methods.py",
     "model/__init__.py",
     "model/address.py",
     "model/bullmq/__init__.py",

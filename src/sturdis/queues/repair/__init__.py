@@ -1,5 +1,1 @@
 """`queues repair`: fixes what the check finds; see run.py."""
-
-from sturdis import former
-
-former.forward(__name__)

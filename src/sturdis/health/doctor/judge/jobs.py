@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from sturdis import former
 from sturdis.health.doctor.clients import library_of
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import KeyCheck, QueueSamples, ServerActivity
@@ -403,6 +402,3 @@ def _legacy(queue: QueueSamples) -> Iterator[Diagnosis]:
         do="before you upgrade to BullMQ 6, use BullMQ 5.16 or later to call "
         "queue.upsertJobScheduler() for each of them, and then queue.removeRepeatableByKey()",
     )
-
-
-former.forward(__name__)

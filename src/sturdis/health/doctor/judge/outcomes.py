@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sturdis import former
 from sturdis.health.doctor.clients import library_of
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import Failures, QueueSamples, ServerActivity
@@ -579,6 +578,3 @@ def _limit_starts(queue: QueueSamples, activity: ServerActivity) -> str:
     if any(job.starts for job in history.jobs):  # Only set by versions that support it.
         return "make the processor give up when job.attemptsStarted is too high"
     return "count the starts in the job's data, and make the processor give up at a limit"
-
-
-former.forward(__name__)

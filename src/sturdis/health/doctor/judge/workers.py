@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from sturdis import former
 from sturdis.health.doctor.clients import Library, library_of, of_connections
 from sturdis.health.doctor.diagnosis import OTHERWISE, Diagnosis
 from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
@@ -547,6 +546,3 @@ def _absence(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
         yield "a worker was running a moment ago, or is running without picking up jobs"
     elif isinstance(activity.clients, Unseen):
         yield f"no worker checked for stalled jobs in the last {CHECK_SECONDS}s"
-
-
-former.forward(__name__)

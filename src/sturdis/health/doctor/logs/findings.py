@@ -5,7 +5,6 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sturdis import former
 from sturdis.health.doctor import clients
 from sturdis.health.doctor.diagnosis import (
     OTHER_ERRORS,
@@ -358,6 +357,3 @@ def _unexplained(scan: Scan, assumed: Mapping[str, Tally]) -> Iterator[Unseen]:
         heading = "the log has errors that do not seem to be about Redis"
         lines = _signature_lines(scan.of_application, scan)
         yield Unseen("\n".join((heading, *lines)), (OTHER_ERRORS,))
-
-
-former.forward(__name__)

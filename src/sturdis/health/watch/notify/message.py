@@ -10,7 +10,6 @@ from urllib.parse import urlencode
 
 from msgspec import Struct
 
-from sturdis import former
 from sturdis.health.doctor.diagnosis import RANKS
 from sturdis.health.watch.notices import KINDS, Notice, short_place
 from sturdis.health.watch.notify.markup import inert
@@ -165,6 +164,3 @@ def _priority(notice: Notice) -> Priority:
         by_severity = {Severity.CRITICAL: Priority.URGENT, Severity.SERIOUS: Priority.HIGH}
         return by_severity.get(notice.finding.severity, Priority.NORMAL)
     return Priority.NORMAL if notice.needs_attention or notice.kind == "test" else Priority.LOW
-
-
-former.forward(__name__)

@@ -308,6 +308,3 @@ class _Page:
             f'name="find" value="{text(choice.find)}" placeholder="Find a queue" '
             'aria-label="Find a queue"/></form>'
         )
-
-
-former.forward(__name__)

@@ -11,7 +11,6 @@ from itertools import islice
 
 from msgspec import Struct
 
-from sturdis import former
 from sturdis.health.doctor.history import DAY
 from sturdis.health.doctor.judge.outcomes import PUBLISHED_STALL, STALLED
 from sturdis.health.watch.activity import UNNAMED, JobFigures, QueueActivity, SchedulerFigures
@@ -491,6 +490,3 @@ def _scheduler_figures(schedule: Schedule) -> SchedulerFigures:
     jobs = schedule.runs.snapshot() if schedule.runs else JobFigures()
     next_run = None if schedule.is_gone else schedule.next_run
     return SchedulerFigures(schedule.title, jobs, schedule.last_run, next_run)
-
-
-former.forward(__name__)
