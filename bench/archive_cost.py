@@ -21,15 +21,15 @@ from bench import archive, archive_requests, bare
 from bench.figures import at_most
 from bench.startup import STURDIS
 from bench.throughput import bullmq, has_bullmq
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries
-from sturdis.access.reach.server import at_address
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import layout
-from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.exports.changes import Baseline
 from sturdis.data.archive.notices import Followed
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.loss import accident_index
+from sturdis.data.archive.stream.loss import deletion_index
 from sturdis.data.archive.stream.writer import integrity
 from sturdis.data.archive.stream.writer.archiver import WATCH_SECONDS
 from sturdis.data.archive.stream.writer.maintenance import REPLAY_BYTES, Policy, Round
@@ -105,7 +105,7 @@ def exports(server: str, jobs: int) -> bool:
             for number in range(QUEUES if changed else 0):
                 add(conn, f"q{number}", changed // QUEUES)
             before = counted(conn)
-            taking.take(reached, store, 60_000, baseline=baseline)
+            export_creation.take(reached, store, 60_000, baseline=baseline)
             return counted(conn) - before - 1
 
         full, idle = export(jobs), export(0)
@@ -133,7 +133,7 @@ def history(server: str, jobs: int) -> Iterator[str]:
             info = replies.parse(replies.text(conn.call("INFO", "replication")))
             end = replies.number(info, "master_repl_offset")
             wait_until(lambda: (archive.stored(conn) or 0) >= end, "all is archived")
-            wait_until(lambda: bool(accident_index.names(open_store(store))), "there is an index")
+            wait_until(lambda: bool(deletion_index.names(open_store(store))), "there is an index")
         yield store
 
 

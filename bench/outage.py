@@ -30,7 +30,7 @@ from tests.support.servers import LOOPBACK, Server, start_server
 from sturdis.access.local import ports
 from sturdis.drill.load.python_bullmq import connect_bullmq
 from sturdis.health.probe import run
-from sturdis.health.probe.judge import State
+from sturdis.health.probe.evaluation import State
 from sturdis.model.address import Address
 from sturdis.model.bullmq import connection
 from sturdis.model.bullmq.connection import Login

@@ -28,8 +28,8 @@ from bench.figures import at_least, at_most
 from sturdis.access.local import binaries, ports
 from sturdis.access.redis.bounded import BoundedSocket
 from sturdis.access.redis.client import Link
+from sturdis.health.watch.alerting.sampling import TURN_ROUNDS
 from sturdis.health.watch.history import DAY, HOUR, STEPS, WEEK, Figures, History, Memory
-from sturdis.health.watch.judge.sampling import TURN_ROUNDS
 from sturdis.health.watch.run import EVERY, Settings, View, Watcher
 from sturdis.model.target import TargetRequest
 

@@ -46,7 +46,7 @@ LONG = tuple(
         "model/aof/test_manifest_damage.py", "deploy/up/test_sentinel.py",
         "health/verify/test_verify.py", "health/verify/test_sentinel.py",
         "health/verify/test_targets.py", "drill/test_kill9.py", "data/repair/test_corpus.py",
-        "access/redis/test_releases.py", "access/reach/test_targets.py", "test_accounting.py",
+        "access/redis/test_releases.py", "access/connect/test_targets.py", "test_accounting.py",
         "test_docs.py", "promises/", "health/watch/test_weeks.py", "test_reading_harms_nothing.py",
         "cluster/drills/", "cluster/test_archive.py", "cluster/test_doctor.py",
         "cluster/test_migrate.py", "cluster/test_node_failure.py", "cluster/test_rights.py",

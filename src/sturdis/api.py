@@ -40,8 +40,8 @@ _DEFINED_AS = {
     "TargetRequest": "sturdis.model.target:TargetRequest",
     "UpRequest": "sturdis.deploy.up.run:UpRequest",
     "Verdict": "sturdis.model.report:Verdict",
-    "at_address": "sturdis.access.reach.server:at_address",
-    "call": "sturdis.access.reach.command:call",
+    "at_address": "sturdis.access.connect.server:at_address",
+    "call": "sturdis.access.connect.command:call",
     "copy": "sturdis.data.copy.run:copy",
     "deployment": "sturdis.model.render.objects:deployment",
     "doctor": "sturdis.health.doctor.run:doctor",
@@ -60,8 +60,8 @@ _DEFINED_AS = {
 }
 
 if TYPE_CHECKING:
-    from sturdis.access.reach.command import call
-    from sturdis.access.reach.server import at_address
+    from sturdis.access.connect.command import call
+    from sturdis.access.connect.server import at_address
     from sturdis.data.archive.keys import using_keys
     from sturdis.data.archive.status import status
     from sturdis.data.copy.run import copy

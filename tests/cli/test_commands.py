@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from sturdis.cli.main import VERBS
 from sturdis.cli.shared.output import Output
-from sturdis.health.doctor.judge.advice import queue_task
+from sturdis.health.doctor.rules.advice import queue_task
 from sturdis.model.address import Tls, has_scheme
 from sturdis.model.bullmq.problems import Kind, Problem
 from sturdis.model.bullmq.queues import Queue, named

@@ -8,7 +8,7 @@ import socketserver
 import ssl
 import threading
 
-from sturdis.access.reach.server import reach
+from sturdis.access.connect.server import reach
 from sturdis.data.archive import run as archive
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model.replies import ErrorReply

@@ -5,7 +5,7 @@ import uuid
 
 import pytest
 
-from sturdis.access.kubernetes.troubles import is_restoring
+from sturdis.access.kubernetes.pod_problems import is_restoring
 from tests.cluster.applying import GIVE_UP, Applying
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED

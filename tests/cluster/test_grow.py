@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import pytest
 
 from sturdis.access.kubernetes.api import Cluster
-from sturdis.access.kubernetes.rights import Right
-from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes.pod_problems import DeploymentState
+from sturdis.access.kubernetes.rbac import Right
 from sturdis.deploy.apply.deployment import Deployment
 from sturdis.deploy.apply.facts import Facts
 from sturdis.deploy.grow import run

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from sturdis.health.doctor.judge.workers import RECONNECT_SECONDS
+from sturdis.health.doctor.rules.workers import RECONNECT_SECONDS
 from tests.cluster.applying import Applying, commands_in, typed
 from tests.cluster.deployments import POD, Deployed
 from tests.cluster.diagnosed import doctor, redis

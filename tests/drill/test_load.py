@@ -8,10 +8,10 @@ import pytest
 
 from sturdis.drill.events import Acknowledged, Done, FailedOnPurpose, InDoubt, Intent, Rejected
 from sturdis.drill.ledger import Fate, Unpromised
+from sturdis.drill.load import final_scan
 from sturdis.drill.load import log as load_log
 from sturdis.drill.load import plan as loads
 from sturdis.drill.load import process as load_process
-from sturdis.drill.load import survey
 from sturdis.drill.load.plan import JobKind
 from sturdis.drill.load.process import LoadProcess
 from sturdis.errors import DrillError
@@ -202,7 +202,7 @@ def test_log_is_synced_before_each_add_and_completion(language, server, address,
     logged_events = load_log.read(log)
     begun = {event.uuid: event.at for event in logged_events if isinstance(event, Intent)}
     finish_times = {event.uuid: event.at for event in logged_events if isinstance(event, Done)}
-    for job in survey.take(address, "bull", QUEUES).jobs:
+    for job in final_scan.take(address, "bull", QUEUES).jobs:
         added, finished = times_in_redis(server, job.job_id, job.uuid)
         assert added - begun[job.uuid] >= SLOW_FSYNC
         assert finished - finish_times[job.uuid] >= SLOW_FSYNC

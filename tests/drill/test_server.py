@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from sturdis.access.local import survey
+from sturdis.access.local import folder_scan
 from sturdis.drill.local import server as local_server
 from sturdis.drill.local.server import LocalServer
 from sturdis.errors import DrillError
@@ -105,9 +105,9 @@ def test_pid_reported_by_the_server_is_not_trusted(tmp_path):
         subprocess.Popen(["sleep", "600"]) as victim,
         start_server(tmp_path / "data") as server,
     ):
-        assert survey.listens(server.process.pid, server.port)
-        assert not survey.listens(victim.pid, server.port)
-        assert not survey.listens(server.process.pid, server.port + 1)
+        assert folder_scan.listens(server.process.pid, server.port)
+        assert not folder_scan.listens(victim.pid, server.port)
+        assert not folder_scan.listens(server.process.pid, server.port + 1)
         victim.kill()
 
 

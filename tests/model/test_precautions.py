@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.cli.shared.options import typed_spec
-from sturdis.health.doctor.judge import server as doctor_server
 from sturdis.health.doctor.logs import findings, kinds
 from sturdis.health.doctor.logs.scan import scan
+from sturdis.health.doctor.rules import server as doctor_server
 from sturdis.health.verify import checks
 from sturdis.model import precautions, providers
 from sturdis.model.commands import Commands

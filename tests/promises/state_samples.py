@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from sturdis.access.local import programs
+from sturdis.access.local import binary_records
 from sturdis.data.copy.server import hold_note
 from sturdis.data.migrate import services
 from sturdis.model.manifests import SERVICE, Ref
@@ -27,7 +27,7 @@ def write(build):
         environment.setenv("XDG_STATE_HOME", str(state))
         with hold_note(RUN_ID, "yes", name="the server") as note:
             shutil.copy(note.path, build.folder / "copy-note.json")
-        programs.remember(build.folder, SERVER_BINARY)
+        binary_records.remember(build.folder, SERVER_BINARY)
     (entry,) = state.glob("sturdis/servers/*")
     shutil.copy(entry, build.folder / "server-binary.json")
     shutil.rmtree(state)

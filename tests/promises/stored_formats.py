@@ -53,7 +53,7 @@ FORMATS = {
     ),
     # Backups in replication mode
     "backup-stream": Format(
-        "data.archive.layout data.archive.stream.loss.shrinkage data.archive.stream.writer.merging"
+        "data.archive.layout data.archive.stream.loss.loss_detection data.archive.stream.writer.merging"
         " data.archive.stream.writer.session data.archive.stream.writer.stamps"
         " data.archive.stream.writer.succession data.restore.snapshot",
         {
@@ -70,11 +70,11 @@ FORMATS = {
         version="data.archive.stream.loss.review:WITH_DELETIONS",
     ),
     "backup-accident-index": Format(
-        "data.archive.stream.loss.accident_index", "data.archive.stream.loss.accident_index:Part"
+        "data.archive.stream.loss.deletion_index", "data.archive.stream.loss.deletion_index:Part"
     ),
     # Backups in export mode
     "backup-exports": Format(
-        "data.archive.exports.inventory data.archive.exports.ledger.accidents"
+        "data.archive.exports.inventory data.archive.exports.ledger.bulk_deletions"
         " data.archive.exports.records data.archive.exports.storage",
         "data.archive.exports.records:Record",
         written=written_shapes.export_object_names,
@@ -131,9 +131,9 @@ FORMATS = {
     "replication-stamp": Format("model.aof.stamp", written=written_shapes.replication_stamp),
     "repair-marker": Format("data.repair.folder data.repair.markers", "data.repair.markers:Marker"),
     "copy-note": Format("data.copy.server", "data.copy.server:_StoredNote"),
-    "local-server": Format("access.local.running model.target", "model.target:RunningUp"),
+    "local-server": Format("access.local.server_registry model.target", "model.target:RunningUp"),
     "known-backup": Format("access.local.archives", "access.local.archives:KnownArchive"),
-    "server-binary": Format("access.local.programs", "access.local.programs:_Entry"),
+    "server-binary": Format("access.local.binary_records", "access.local.binary_records:_Entry"),
     # Drills
     "drill-scenario": Format("model.spec.document", "drill.scenario:Scenario", FIRST),
     "drill-run": Format("drill.report drill.store", "drill.report:StoredRun"),
@@ -162,12 +162,12 @@ NOT_STORED = {
         data.restore.maintenance drill.load.process health.verify.redis_target queues.board""",
     "only in memory, or deleted before the command exits": """
         access.bullmq.spill data.archive.exports.ledger.job_table data.archive.stores.contract
-        data.archive.stores.caching_store data.archive.stores.store data.archive.stream.loss.census
+        data.archive.stores.caching_store data.archive.stores.store data.archive.stream.loss.job_inventory
         data.archive.stream.loss.expiries data.restore.transfer health.doctor.logs.consoles
         model.bullmq.events model.spec.overrides queues.data_filter""",
     "data in BullMQ's or Redis' own format": """
         access.bullmq.restore.conflicts access.local.aof_guard model.bullmq.schedulers""",
-    "the position of a kept copy, three numbers that its sample covers": "access.local.kept",
+    "the position of a kept copy, three numbers that its sample covers": "access.local.presync_backups",
     "helpers that write for other modules": "model.formats access.local.files",
 }
 """The modules that encode or write data, but have no stored format, by the reason."""

@@ -3,7 +3,7 @@
 import pytest
 
 from sturdis.data.archive.stores.folder_store import FolderStore
-from sturdis.data.archive.stream.loss import accident_index
+from sturdis.data.archive.stream.loss import deletion_index
 from tests.promises import jobs
 from tests.promises.backup_samples import KEYS
 from tests.promises.build import EMBEDDED
@@ -49,8 +49,8 @@ def test_an_encrypted_archive_is_continued(stored):
 def test_the_index_of_accidents_is_read(stored):
     """An unreadable index would go unnoticed elsewhere, since the stream is read in its place."""
     store = FolderStore(stored.folder / "accidents")
-    ((name,),) = accident_index.names(store).values()
-    assert len(accident_index.load(store, name).traces) == 2
+    ((name,),) = deletion_index.names(store).values()
+    assert len(deletion_index.load(store, name).traces) == 2
     log = stored.run("archive", "log", "accidents", "--accidents").stdout
     stored.hold(missing(stored.expected("accidents-log"), log, "log"))
 

@@ -4,7 +4,7 @@ import json
 import os
 import shutil
 
-from sturdis.access.local import programs
+from sturdis.access.local import binary_records
 from sturdis.data.copy.server import hold_note
 from sturdis.data.migrate import services
 from tests.promises.alert_samples import values_at
@@ -55,10 +55,10 @@ def test_the_records_of_a_copy_a_server_binary_and_a_migration_are_read(stored):
         assert note.before == "yes"
 
     # The entry's name depends on the data directory, so this build has to choose it.
-    programs.remember(stored.folder, "/another/binary")
+    binary_records.remember(stored.folder, "/another/binary")
     (entry,) = state.glob("sturdis/servers/*")
     shutil.copy(stored.folder / "server-binary.json", entry)
-    assert programs.recall(stored.folder) == SERVER_BINARY
+    assert binary_records.recall(stored.folder) == SERVER_BINARY
 
     service = json.loads((stored.folder / "migration-service.json").read_text())
     assert services.former({"spec": {}}, service) == ROUTING

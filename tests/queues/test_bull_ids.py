@@ -8,9 +8,9 @@ import pytest
 
 from sturdis.access.bullmq import lists
 from sturdis.access.bullmq import queues as server_queues
+from sturdis.access.connect.server import at_address
 from sturdis.access.metrics.source import MetricsSource
-from sturdis.access.reach.server import at_address
-from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues.check import run as check
@@ -81,7 +81,7 @@ def test_removing_a_job_named_like_a_marker_is_undone(link, tmp_path):
 def test_a_backup_with_jobs_named_like_markers_is_proven(link, tmp_path):
     add(link, LIKE_MARKERS)
     store = open_store(str(tmp_path / "store"))
-    taking.take(at_address(str(link.address)), store, 3_600_000)
+    export_creation.take(at_address(str(link.address)), store, 3_600_000)
     result = sturdis("archive", "prove", str(link.address), str(tmp_path / "store"), "--json")
     assert (result.returncode, json.loads(result.stdout)["jobs"]) == (0, 4)
 

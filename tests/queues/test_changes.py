@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from sturdis.access.bullmq import lists, pausing, reader, releases
+from sturdis.access.bullmq import lists, pausing, reader, version_detection
 from sturdis.access.redis.client import Link
 from sturdis.model.address import Address, parse
 from sturdis.model.bullmq.queues import Pause, Queue
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 PACKAGES = {
     "bullmq": 6,
     **{f"bullmq-{release}": release for release in (5, 4, 3)},
-    "bull": releases.BULL,
+    "bull": version_detection.BULL,
 }
 
 
@@ -97,7 +97,11 @@ def test_changes_match_bullmq(changed, change, found):
         assert carry_out(link, action, queue=ours, state=part, ids=job_ids, release=release) == 0, (
             "once"
         )
-    if (release, change, found) == (releases.BULL, "retry", "paused"):  # it loses them when resumed
+    if (release, change, found) == (
+        version_detection.BULL,
+        "retry",
+        "paused",
+    ):  # it loses them when resumed
         assert pausing.resume(link, ours, release)
         assert {*FAILED, "waits"} < set(texts(link.call("LRANGE", ours.key("wait"), 0, -1)))
     else:
@@ -159,7 +163,7 @@ def test_a_queue_is_not_paused_or_resumed_twice(changed):
 @pytest.mark.slow
 def test_keeps_child_of_a_waiting_parent(changed):
     link, release = changed
-    if release == releases.BULL:
+    if release == version_detection.BULL:
         pytest.skip("Bull 3 has no flows")
     queue = Queue("bull", "clean-open-ours")
     assert carry_out(link, action="remove", queue=queue, state="failed", ids=[b"child"]) == 0
@@ -302,7 +306,7 @@ def test_keeps_bull_job_with_marker_like_id(link):
             queue=queue,
             state="delayed",
             ids=[b"later"],
-            release=releases.BULL,
+            release=version_detection.BULL,
         )
         == 1
     )

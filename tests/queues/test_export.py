@@ -8,9 +8,9 @@ from collections import Counter
 import pytest
 
 from sturdis.access.bullmq.lists import ListWalk
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.server import at_address
 from sturdis.access.redis.client import Link, RefusedError
-from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import OutputError
 from sturdis.model.address import Address
@@ -175,7 +175,7 @@ def test_names_that_are_not_utf8_are_listed_exported_removed_and_restored(link, 
 def test_a_periodic_export_has_a_queue_whose_name_is_not_utf8(link, tmp_path):
     add_to(link, b"bull:caf\xe9", b"1", b"2")
     url, store = f"redis://{LOOPBACK}:{link.address.port}", str(tmp_path / "store")
-    taking.take(at_address(url), open_store(store), 3_600_000)
+    export_creation.take(at_address(url), open_store(store), 3_600_000)
     link.call("FLUSHALL")
     result = sturdis("restore", store, "--queue", "caf\udce9", "--into", url, "--yes")
     assert result.returncode == 0, result.stderr

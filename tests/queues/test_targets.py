@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries
-from sturdis.access.reach.server import at_address
 from sturdis.access.redis.client import Link
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue

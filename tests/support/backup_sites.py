@@ -6,13 +6,13 @@ import shutil
 import subprocess
 from contextlib import contextmanager
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.access.reach.server import at_address
 from sturdis.data.archive import run, segments
-from sturdis.data.archive.exports import inventory, storage, taking
+from sturdis.data.archive.exports import export_creation, inventory, storage
 from sturdis.data.archive.notices import Followed
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.model.bullmq.events import order
 from sturdis.model.bullmq.queues import Queue
 from tests import tiers
@@ -107,8 +107,8 @@ class Stream(Site):
         wait_until_stored(self.server)
 
     def losses(self):
-        losses = shrinkage.listed(
-            self.store, segments.chains(self.store), shrinkage.reviewed(self.store)
+        losses = loss_detection.listed(
+            self.store, segments.chains(self.store), loss_detection.reviewed(self.store)
         )
         return [({q.queue: q.jobs for q in loss.queues}, bool(loss.unknown)) for loss in losses]
 
@@ -131,7 +131,7 @@ class Exports(Site):
         self.export(first)
 
     def export(self, previous=None):
-        return taking.take(at_address(self.url), self.store, HOUR_MS, previous=previous)
+        return export_creation.take(at_address(self.url), self.store, HOUR_MS, previous=previous)
 
     def held(self):
         return inventory.status(self.store).held

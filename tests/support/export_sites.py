@@ -4,9 +4,9 @@ import json
 import subprocess
 from contextlib import contextmanager
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.access.reach.server import at_address
-from sturdis.data.archive.exports import storage, taking
+from sturdis.data.archive.exports import export_creation, storage
 from sturdis.data.archive.stores.opening import open_store
 from tests import tiers
 from tests.support import SUPPORT
@@ -27,7 +27,7 @@ class Site:
         self.url = f"redis://{LOOPBACK}:{server.port}"
 
     def export(self, every_ms=HOUR_MS):
-        return taking.take(at_address(self.url), self.store, every_ms)
+        return export_creation.take(at_address(self.url), self.store, every_ms)
 
     def archive(self, verb, *options, status=0):
         target = [self.url] if verb in ("status", "prove") else []

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from sturdis.access.kubernetes.rights import Right
-from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes.pod_problems import DeploymentState
+from sturdis.access.kubernetes.rbac import Right
 from sturdis.deploy.apply.facts import Facts
 from sturdis.deploy.apply.plan import Action
 from sturdis.deploy.grow import plan

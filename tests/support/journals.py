@@ -6,7 +6,7 @@ import threading
 from contextlib import contextmanager
 from queue import SimpleQueue
 
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.server import at_address
 from sturdis.data.archive.exports import inventory, storage
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.run import Exported, Exporter

@@ -13,7 +13,7 @@ from sturdis.health.doctor.facts import (
     QueueSamples,
     ServerActivity,
 )
-from sturdis.health.doctor.judge.server import RunningServer
+from sturdis.health.doctor.rules.server import RunningServer
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.facts import NOT_TRIED, NotVisible
 from sturdis.model.spec import Spec

@@ -11,7 +11,7 @@ from sturdis.access.redis.client import Link
 from sturdis.drill import ledger
 from sturdis.drill.events import Event, InDoubt, JobState, Rejected
 from sturdis.drill.ledger import Account
-from sturdis.drill.load import log, survey
+from sturdis.drill.load import final_scan, log
 from sturdis.drill.load import process as load_process
 from sturdis.drill.load.plan import LoadPlan
 from sturdis.drill.load.process import LoadProcess
@@ -69,9 +69,11 @@ def drain(address: Address) -> None:
     """Wait until the load has no pending jobs."""
     with Link(address) as conn:
         try:
-            wait_until(lambda: survey.pending(conn, "bull", QUEUES) == 0, "the queues are empty")
+            wait_until(
+                lambda: final_scan.pending(conn, "bull", QUEUES) == 0, "the queues are empty"
+            )
         except AssertionError as error:
-            jobs = survey.take(address, "bull", QUEUES).jobs
+            jobs = final_scan.take(address, "bull", QUEUES).jobs
             left = [job for job in jobs if job.state is not JobState.COMPLETED]
             error.add_note(f"{len(left)} jobs are not completed. The first are: {left[:10]}")
             raise
@@ -79,4 +81,4 @@ def drain(address: Address) -> None:
 
 def account(address: Address, folder: Path) -> Account:
     """Account for all jobs, as they are now."""
-    return ledger.account(log.read(folder), survey.take(address, "bull", QUEUES))
+    return ledger.account(log.read(folder), final_scan.take(address, "bull", QUEUES))

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.model.spec import Spec
 from tests.support.cluster_objects import claim, pod
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries
-from sturdis.access.reach.server import at_address
-from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.exports.changes import Baseline
 from sturdis.data.archive.exports.journal.recorder import USUAL, Recorder
 from sturdis.data.archive.notices import Followed
@@ -199,7 +199,7 @@ class Journal(Archive):
             yield
 
     def export(self):
-        self.newest = taking.take(
+        self.newest = export_creation.take(
             at_address(self.url), self.store, HOUR_MS, previous=self.newest,
             baseline=self.baseline, journal=self.recorder,
         )  # fmt: skip

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.health.doctor import run
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ContainerFacts, DeploymentFacts, Filesystem

@@ -17,8 +17,8 @@ from sturdis.text.units import counted
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sturdis.health.advise.moves import Move
     from sturdis.health.advise.run import Advice
+    from sturdis.health.advise.scaling import Move
 
 
 @click.command(cls=TargetCommand)
@@ -89,18 +89,18 @@ def command(
 
 
 def _text(advice: "Advice", *, verbose: bool) -> str:
-    from sturdis.health.advise import moves
+    from sturdis.health.advise import scaling
 
     is_cluster = advice.coverage.nodes > 1
     scaling_options = (
-        moves.helping(advice.rooms, is_cluster=is_cluster) if advice.verdict.stay is False else ()
+        scaling.helping(advice.rooms, is_cluster=is_cluster) if advice.verdict.stay is False else ()
     )
     headline, _period, next_step = advice.verdict.text.partition(". ")
     color = {True: "green", False: "red", None: "yellow"}[advice.verdict.stay]
     capacity_rows = (
         (
             resource.name,
-            "unknown" if resource.times is None else moves.shown(resource.times),
+            "unknown" if resource.times is None else scaling.shown(resource.times),
             resource.seen,
         )
         for resource in advice.rooms
@@ -112,7 +112,7 @@ def _text(advice: "Advice", *, verbose: bool) -> str:
         screen.fields(_measured(advice)),
         screen.table(("resource", "capacity", "details"), capacity_rows, right={"capacity"}),
         *(screen.problem("tune", tip.about, tip.seen, fix=tip.do) for tip in advice.tips),
-        *map(_move, moves.MOVES if verbose else scaling_options),
+        *map(_move, scaling.MOVES if verbose else scaling_options),
         gap_list("There may be more queues and jobs:", advice.coverage.gaps),
     )
 

@@ -13,7 +13,7 @@ from sturdis.cli.shared.targets import TargetCommand
 from sturdis.cli.shared.terminal import paint
 
 if TYPE_CHECKING:
-    from sturdis.health.probe.judge import Verdict
+    from sturdis.health.probe.evaluation import Verdict
 
 COLOURS = {"ok": "green", "stuck": "red", "unknown": "yellow"}
 

@@ -202,7 +202,7 @@ def _spec_error() -> str:
 
 
 def _accepted(output: Output, ignore: Sequence[str], spec: "Spec | None") -> Sequence[str]:
-    from sturdis.health.watch.judge import ids
+    from sturdis.health.watch.alerting import ids
 
     ignore_rules = with_spec(output, ignore, spec)
     for warning in ids.misspelled_ids(ignore_rules):
@@ -237,7 +237,7 @@ def deployment_of(
 
 def _folders(request: "TargetRequest | ClusterRequest", spec: "Spec | None") -> list[Path]:
     """Return the default state directories that watchers of this target may use."""
-    from sturdis.access.reach.server import locate
+    from sturdis.access.connect.server import locate
     from sturdis.health.watch.run import pinned
     from sturdis.health.watch.state import default_folder, name_beside_up
     from sturdis.model.target import TargetRequest
@@ -327,7 +327,7 @@ class _Printer:
         )
 
     def show(self, view: "View") -> None:
-        from sturdis.health.watch.judge.ids import misspelled_queues
+        from sturdis.health.watch.alerting.ids import misspelled_queues
 
         output = self._output
         if not self._has_shown_cost and (view.memory or view.queues):

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from sturdis.access.local import signals
 from sturdis.access.redis.client import Link
 from sturdis.drill.events import Acknowledged, Done, Phase, PhaseName, Survey
-from sturdis.drill.load import survey as load_survey
+from sturdis.drill.load import final_scan as load_survey
 from sturdis.drill.load.log import LogFollower
 from sturdis.drill.stage import QUEUES, Load, Stage
 from sturdis.drill.verdict import RunResult, Timing

@@ -8,7 +8,6 @@ RENAMED_METHODS = {
     "access.bullmq.follow": {
         "Follower": {"groups": "group_by_slot", "verify": "schedule_gap_check"}
     },
-    "access.bullmq.glance": {"Glances": {"look": "read_snapshots"}},
     "access.bullmq.known_queues": {
         "KnownOnNode": {"glance": "quick_scan", "remember": "update_queues"},
         "KnownQueues": {"begin_round": "start_check", "on": "get_node_cache"},
@@ -26,10 +25,7 @@ RENAMED_METHODS = {
         "Entry": {"content": "build_content_args", "identity": "build_identity_args"},
         "SavedJob": {"of": "from_line"},
     },
-    "access.bullmq.restore.plan": {"Plan": {"refused": "skipped_conflicts"}},
-    "access.bullmq.restore.run": {"Restored": {"of": "from_plan"}},
-    "access.bullmq.restore.stuck": {"Completions": {"results": "find_results"}},
-    "access.bullmq.restore.survey": {
+    "access.bullmq.restore.job_comparison": {
         "Survey": {
             "entry": "read_entry",
             "job": "read_job",
@@ -39,6 +35,12 @@ RENAMED_METHODS = {
             "take": "populate",
         }
     },
+    "access.bullmq.restore.plan": {"Plan": {"refused": "skipped_conflicts"}},
+    "access.bullmq.restore.run": {"Restored": {"of": "from_plan"}},
+    "access.bullmq.restore.stuck": {"Completions": {"results": "find_results"}},
+    "access.bullmq.snapshot_reader": {"Glances": {"look": "read_snapshots"}},
+    "access.connect.connected_server": {"Reached": {"described": "description"}},
+    "access.connect.pod": {"ReachedPod": {"explained": "translate_errors"}},
     "access.kubernetes.api": {
         "Cluster": {
             "log": "read_log",
@@ -71,10 +73,8 @@ RENAMED_METHODS = {
             "remember": "save_record",
         }
     },
-    "access.reach.pod": {"ReachedPod": {"explained": "translate_errors"}},
-    "access.reach.reached": {"Reached": {"described": "description"}},
     "access.redis.client": {"Link": {"is_of_db": "has_explicit_db", "patient": "override_timeout"}},
-    "access.redis.foreign": {"ForeignChanges": {"lasting": "count_changed_keys"}},
+    "access.redis.external_writes": {"ForeignChanges": {"lasting": "count_changed_keys"}},
     "access.redis.masters": {
         "Masters": {
             "ask": "execute_per_queue",
@@ -90,7 +90,13 @@ RENAMED_METHODS = {
     "access.redis.requests": {"RequestLog": {"received": "record_received", "sent": "record_sent"}},
     "access.redis.sentinels": {"SentinelLinks": {"agree": "has_quorum"}},
     "cli.archive.options": {"Source": {"server_if_known": "resolve_optional_server"}},
-    "cli.doctor.answer": {
+    "cli.doctor.main": {
+        "DoctorOptions": {
+            "refuse_both": "reject_conflicts",
+            "refuse_queues": "validate_queue_filter",
+        }
+    },
+    "cli.doctor.report_summary": {
         "Answer": {
             "clock": "format_time",
             "headline": "format_headline",
@@ -98,13 +104,7 @@ RENAMED_METHODS = {
             "table": "format_table",
         }
     },
-    "cli.doctor.main": {
-        "DoctorOptions": {
-            "refuse_both": "reject_conflicts",
-            "refuse_queues": "validate_queue_filter",
-        }
-    },
-    "cli.doctor.mend": {
+    "cli.doctor.server_fixes": {
         "Change": {
             "agree": "confirm",
             "deleted": "on_deleted",
@@ -153,7 +153,7 @@ RENAMED_METHODS = {
             "of_typed_losses": "restore_requested_losses",
         }
     },
-    "cli.restore.typed": {"Typed": {"repeated": "to_rerun_args"}},
+    "cli.restore.restore_options": {"Typed": {"repeated": "to_rerun_args"}},
     "cli.shared.options": {
         "ClusterOptions": {"names_a_cluster": "is_cluster_selected"},
         "ReachOptions": {"anywhere": "build_request", "deployment": "build_cluster_request"},
@@ -177,20 +177,8 @@ RENAMED_METHODS = {
     },
     "data.archive.cost": {"Cost": {"of": "from_estimates"}},
     "data.archive.exports.changes": {"Baseline": {"begin": "start_export", "keep": "update"}},
-    "data.archive.exports.earlier": {
-        "EarlierExport": {
-            "jobs": "iter_jobs",
-            "line": "read_line",
-            "offset": "get_offset",
-            "offsets": "get_offsets",
-            "see": "record_current_state",
-            "see_all": "mark_all_unmoved",
-            "see_keys": "mark_keys_present",
-            "unchanged_at": "get_unchanged_offset",
-        }
-    },
     "data.archive.exports.journal.capture": {"Reading": {"store_contents": "flush_contents"}},
-    "data.archive.exports.journal.census": {
+    "data.archive.exports.journal.change_poller": {
         "Census": {
             "forget_marks": "reset_restore_marks",
             "forget_other_names": "clear_non_queue_cache",
@@ -198,6 +186,7 @@ RENAMED_METHODS = {
         },
         "Tally": {"settle": "reconcile"},
     },
+    "data.archive.exports.journal.job_relations": {"Relatives": {"of": "lookup"}},
     "data.archive.exports.journal.recorder": {
         "Recorder": {
             "note_export": "register_export",
@@ -205,7 +194,6 @@ RENAMED_METHODS = {
             "published": "read_bull_changes",
         }
     },
-    "data.archive.exports.journal.relatives": {"Relatives": {"of": "lookup"}},
     "data.archive.exports.journal.schedulers": {"Schedulers": {"missing": "find_missing"}},
     "data.archive.exports.journal.segments": {"Block": {"is_of_bull": "is_bull"}},
     "data.archive.exports.journal.uploader": {"Uploader": {"stamp": "next_timestamp"}},
@@ -231,6 +219,18 @@ RENAMED_METHODS = {
     },
     "data.archive.exports.ledger.recording": {"Findings": {"settle": "reconcile_losses"}},
     "data.archive.exports.ledger.verdicts": {"Gap": {"took_jobs": "is_data_loss"}},
+    "data.archive.exports.previous_export_index": {
+        "EarlierExport": {
+            "jobs": "iter_jobs",
+            "line": "read_line",
+            "offset": "get_offset",
+            "offsets": "get_offsets",
+            "see": "record_current_state",
+            "see_all": "mark_all_unmoved",
+            "see_keys": "mark_keys_present",
+            "unchanged_at": "get_unchanged_offset",
+        }
+    },
     "data.archive.exports.records": {
         "Listing": {
             "accidents": "deletion_times",
@@ -280,12 +280,9 @@ RENAMED_METHODS = {
         }
     },
     "data.archive.stores.key_periods": {"KeyPeriod": {"opens_with": "has_any_recipient"}},
-    "data.archive.stream.loss.accident_index": {
+    "data.archive.stream.loss.deletion_index": {
         "Index": {"counted": "add_job_counts", "traces": "iter_traces"},
         "Part": {"start_for": "get_coverage_start"},
-    },
-    "data.archive.stream.loss.census": {
-        "Census": {"counter": "get_id_counter", "credit": "subtract_present_jobs", "job": "get_job"}
     },
     "data.archive.stream.loss.deletions": {
         "Detector": {
@@ -297,10 +294,13 @@ RENAMED_METHODS = {
         },
         "Trace": {"of": "filter_queues"},
     },
-    "data.archive.stream.loss.review": {"Acknowledged": {"has": "contains"}},
-    "data.archive.stream.loss.shrinkage": {
+    "data.archive.stream.loss.job_inventory": {
+        "Census": {"counter": "get_id_counter", "credit": "subtract_present_jobs", "job": "get_job"}
+    },
+    "data.archive.stream.loss.loss_detection": {
         "Shrinkage": {"advice": "format_advice", "notice": "to_notice"}
     },
+    "data.archive.stream.loss.review": {"Acknowledged": {"has": "contains"}},
     "data.archive.stream.loss.snapshot_keys": {
         "Key": {"as_file": "to_rdb", "of_dump": "from_dump", "of_file": "from_rdb"}
     },
@@ -344,20 +344,12 @@ RENAMED_METHODS = {
     "data.copy.server": {
         "CopySource": {"keeping_history": "preserve_aof_files", "origin": "locate_aof"}
     },
-    "data.migrate.cluster_place": {"ClusterPlace": {"prompt": "format_cli_command"}},
+    "data.migrate.cluster_environment": {"ClusterPlace": {"prompt": "format_cli_command"}},
     "data.migrate.forward": {
         "ForwardedClients": {"connections": "connection_count"},
         "Relay": {"connections": "connection_count"},
     },
     "data.migrate.handover": {"Handover": {"end": "clean_up", "look": "inspect"}},
-    "data.migrate.observed": {
-        "Observed": {
-            "expires_fields": "supports_field_expiry",
-            "place_in_history": "replication_position",
-            "replica": "find_replica",
-            "written": "replication_offset",
-        }
-    },
     "data.migrate.old_pod": {"OldServer": {"look": "get_services"}},
     "data.migrate.plan": {
         "Note": {"command": "format_command"},
@@ -391,6 +383,14 @@ RENAMED_METHODS = {
             "write_note": "write_marker",
         }
     },
+    "data.migrate.server_state": {
+        "Observed": {
+            "expires_fields": "supports_field_expiry",
+            "place_in_history": "replication_position",
+            "replica": "find_replica",
+            "written": "replication_offset",
+        }
+    },
     "data.repair.folder": {
         "RepairFolder": {
             "copy_whole": "create_backup",
@@ -407,7 +407,7 @@ RENAMED_METHODS = {
             "watch": "record_file_stats",
         }
     },
-    "data.repair.mending": {
+    "data.repair.increment_repair": {
         "MendedFile": {"chunks": "iter_chunks"},
         "Pieces": {"is_all": "is_unchanged", "keep": "append_range", "kept": "kept_bytes"},
     },
@@ -430,8 +430,7 @@ RENAMED_METHODS = {
         "Observer": {"keep_polling": "run_poll_loop", "keep_saving": "run_save_loop"}
     },
     "data.restore.auto.run": {"AutoRestorer": {"hear": "on_notice"}},
-    "data.restore.prove": {"Measured": {"shows_sound_archive": "is_backup_valid"}},
-    "data.restore.queues.accidents": {"Restart": {"after": "from_chain_end"}},
+    "data.restore.queues.bulk_deletions": {"Restart": {"after": "from_chain_end"}},
     "data.restore.queues.choice": {
         "Chooser": {"last_before": "find_last_export_before", "part_of": "get_loss_part"}
     },
@@ -463,6 +462,7 @@ RENAMED_METHODS = {
     },
     "data.restore.queues.selection": {"Candidate": {"is_unsettled": "may_need_restore"}},
     "data.restore.queues.stream": {"Search": {"follow": "find_losses"}},
+    "data.restore.restore_testing": {"Measured": {"shows_sound_archive": "is_backup_valid"}},
     "data.restore.serving": {"Source": {"admits": "is_valid_login"}},
     "data.restore.transfer": {
         "KeyLog": {"amend": "replace_last_batch", "among": "find_recorded"},
@@ -560,7 +560,6 @@ RENAMED_METHODS = {
     },
     "drill.cluster.target": {"ClusterDrillTarget": {"refuse_unmarked": "require_drill_labels"}},
     "drill.cluster.undo": {"LastInfo": {"last": "wait_for_final_info"}},
-    "drill.faults.deployed": {"Deployed": {"is_whole": "is_fully_synced"}},
     "drill.faults.files": {"TornFault": {"tear": "write_torn_file"}},
     "drill.faults.memory": {"FullMemory": {"figures": "get_stats", "limit": "get_maxmemory"}},
     "drill.faults.network": {
@@ -574,6 +573,7 @@ RENAMED_METHODS = {
             "start_repaired": "start_with_repair",
         }
     },
+    "drill.faults.sentinel_deployment": {"Deployed": {"is_whole": "is_fully_synced"}},
     "drill.faults.trials": {
         "Trial": {"started": "run_server"},
         "TrialServer": {"wait_until_served": "wait_until_ready"},
@@ -623,7 +623,7 @@ RENAMED_METHODS = {
             "window": "loss_window_ms",
         }
     },
-    "health.advise.room": {"Benchmark": {"most": "max_jobs_per_second"}},
+    "health.advise.resource_headroom": {"Benchmark": {"most": "max_jobs_per_second"}},
     "health.advise.workload": {
         "CommandUse": {"milliseconds_each": "average_ms"},
         "Workload": {"falls_behind": "is_backlog_growing", "in_scripts": "script_time_share"},
@@ -666,6 +666,17 @@ RENAMED_METHODS = {
             "workers_of": "get_workers",
         },
     },
+    "health.doctor.fixes.append_only": {
+        "SwitchOnFacts": {"has_more": "snapshot_may_have_more_keys"}
+    },
+    "health.doctor.fixes.heal": {
+        "HealTarget": {
+            "lasts": "can_write_after_fsync",
+            "refusing": "probe_writes",
+            "still_fails": "check_pending_write",
+            "toggle": "toggle_aof",
+        }
+    },
     "health.doctor.history": {
         "History": {
             "last_work": "last_activity_age",
@@ -674,7 +685,6 @@ RENAMED_METHODS = {
         },
         "Job": {"waited": "wait_seconds"},
     },
-    "health.doctor.judge.nodes": {"NodeOffPlan": {"again": "retry_command"}},
     "health.doctor.logs.confirm": {"ServerNow": {"started_during": "was_started_during"}},
     "health.doctor.logs.kinds": {"Message": {"has_place": "has_address", "shown": "render"}},
     "health.doctor.logs.lines": {
@@ -684,26 +694,18 @@ RENAMED_METHODS = {
     "health.doctor.logs.restarts": {"RestartCounter": {"loops": "find_crash_loops"}},
     "health.doctor.logs.scan": {"Ending": {"completed_between": "has_completion_between"}},
     "health.doctor.logs.times": {"Time": {"age": "get_age_range", "since": "seconds_since"}},
-    "health.doctor.mend.append_only": {
-        "SwitchOnFacts": {"has_more": "snapshot_may_have_more_keys"}
-    },
-    "health.doctor.mend.heal": {
-        "HealTarget": {
-            "lasts": "can_write_after_fsync",
-            "refusing": "probe_writes",
-            "still_fails": "check_pending_write",
-            "toggle": "toggle_aof",
-        }
-    },
     "health.doctor.observe.activity": {
         "DepartureLog": {"departures": "get_disconnects", "seconds": "elapsed_seconds"}
     },
     "health.doctor.observe.cluster": {"ClusterObserver": {"look": "collect_facts"}},
     "health.doctor.observe.outcomes": {"Listener": {"published": "collect_outcomes"}},
     "health.doctor.observe.routine": {"Routine": {"round": "collect_samples"}},
-    "health.probe.judge": {"Sample": {"position": "progress_marker"}},
+    "health.doctor.rules.nodes": {"NodeOffPlan": {"again": "retry_command"}},
+    "health.probe.evaluation": {"Sample": {"position": "progress_marker"}},
     "health.verify.own_keys": {"VerifyRun": {"mark": "key_prefix"}},
     "health.verify.report": {"ServerReport": {"accepting": "apply_ignore_rules"}},
+    "health.watch.alerting.queue_context": {"QueueContext": {"subject_of": "get_job_label"}},
+    "health.watch.alerting.tracking": {"Tracked": {"hold": "checks_to_resolve"}},
     "health.watch.history": {
         "Figures": {"failures": "failures_per_minute"},
         "History": {
@@ -713,8 +715,6 @@ RENAMED_METHODS = {
             "memory": "get_memory_series",
         },
     },
-    "health.watch.judge.queue_context": {"QueueContext": {"subject_of": "get_job_label"}},
-    "health.watch.judge.tracking": {"Tracked": {"hold": "checks_to_resolve"}},
     "health.watch.notices": {"Notice": {"ending": "effective_outcome", "values": "to_dict"}},
     "health.watch.notify.delivery": {
         "Destination": {"for_incident": "create_incident_client"},
@@ -755,6 +755,17 @@ RENAMED_METHODS = {
         "Watcher": {"round": "run_check"},
     },
     "health.watch.stats.backoff": {"Backoff": {"add_again": "record_retry"}},
+    "health.watch.stats.event_counts": {
+        "Tally": {
+            "begin_round": "start_round",
+            "miss_events": "mark_events_missed",
+            "nameless": "find_unnamed_jobs",
+            "remembered": "tracked_job_count",
+            "see_errors": "record_errors",
+            "see_schedulers": "update_schedulers",
+            "unexplained_retries": "find_jobs_with_unread_errors",
+        }
+    },
     "health.watch.stats.failure_baseline": {
         "Runs": {
             "accept": "accept_as_baseline",
@@ -785,17 +796,6 @@ RENAMED_METHODS = {
             "note_outcome": "record_outcome",
         }
     },
-    "health.watch.stats.tally": {
-        "Tally": {
-            "begin_round": "start_round",
-            "miss_events": "mark_events_missed",
-            "nameless": "find_unnamed_jobs",
-            "remembered": "tracked_job_count",
-            "see_errors": "record_errors",
-            "see_schedulers": "update_schedulers",
-            "unexplained_retries": "find_jobs_with_unread_errors",
-        }
-    },
     "health.watch.stats.traffic_baseline": {"Backlog": {"explain": "mark_queue_stopped"}},
     "model.address": {
         "Address": {
@@ -806,7 +806,7 @@ RENAMED_METHODS = {
         }
     },
     "model.aof.election": {"Holding": {"stamped": "stamp_position"}},
-    "model.aof.forms": {
+    "model.aof.legacy_formats": {
         "FolderSurvey": {"free_copy": "find_unused_copy_path"},
         "StoredData": {"is_led": "is_multi_part"},
     },

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from sturdis.access.bullmq.rules import Policy
-from sturdis.access.reach.reached import Reached
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.redis.client import Link
 from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.restore.jobs import Choices

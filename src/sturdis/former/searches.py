@@ -8,8 +8,8 @@ from sturdis.access.redis.client import KEYS_A_STEP, Connection, Link, ask
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq import queues
 from sturdis.model.replies import count, strings
-from sturdis.queues import reading
-from sturdis.queues.reading import Names
+from sturdis.queues import queue_reader
+from sturdis.queues.queue_reader import Names
 from sturdis.queues.table import Sight
 
 CLEAN_SEARCH_SECONDS = 10.0
@@ -82,10 +82,10 @@ def find_names(
 def find_all(link: Link, seconds: float) -> Names:
     """Search all databases and masters for the names of queues, for at most `seconds`."""
     with Masters(link) as masters:
-        return reading.find_on(masters, seconds)
+        return queue_reader.find_on(masters, seconds)
 
 
 def look_at_all(link: Link, names: Names) -> Sight:
     """Return the current statistics for all queues."""
     with Masters(link) as masters:
-        return reading.look_on(masters, names)
+        return queue_reader.look_on(masters, names)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from sturdis.access.bullmq import pausing, releases
+from sturdis.access.bullmq import pausing, version_detection
 from sturdis.access.redis.client import Link
 from sturdis.errors import UsageError
 from sturdis.model.bullmq.queues import Pause, Queue
@@ -94,7 +94,7 @@ def plan(
         UsageError: `usage`: there is no such queue, or none of the named jobs can be changed.
         RefusedError: The user may not read the queue.
     """
-    major, unevaluated = releases.release_of(link, queue, release), Unevaluated()
+    major, unevaluated = version_detection.release_of(link, queue, release), Unevaluated()
     unchanged: dict[bytes, str] = {}
     matches = find.find(link, queue, search, searched=searched, unevaluated=unevaluated)
     selected = find.select(find.changeable(link, queue, action, found=matches, stayed=unchanged))
@@ -157,7 +157,7 @@ def require_release(link: Link, wanted: Plan) -> None:
             "each version stores prioritized jobs, child jobs and the jobs of paused queues "
             "differently"
         )
-        raise releases.unknown_release(wanted.queue, why)
+        raise version_detection.unknown_release(wanted.queue, why)
 
 
 def carry_out(
@@ -229,9 +229,11 @@ def pause(link: Link, queue: Queue, why: str, release: int | None = None) -> boo
         UsageError: `usage`: there is no such queue, or it is not known how its BullMQ pauses.
         SturdisError: As for `pausing.pause`.
     """
-    major = releases.release_for_pausing(link, queue, release)
+    major = version_detection.release_for_pausing(link, queue, release)
     if not major:
-        raise releases.unknown_release(queue, "pausing works differently depending on the version")
+        raise version_detection.unknown_release(
+            queue, "pausing works differently depending on the version"
+        )
     return pausing.pause(link, queue, major, Pause(log.who(), why, log.now()))
 
 
@@ -240,4 +242,4 @@ def resume(link: Link, queue: Queue) -> bool:
 
     Raises the same errors as `pause`.
     """
-    return pausing.resume(link, queue, releases.release_of(link, queue))
+    return pausing.resume(link, queue, version_detection.release_of(link, queue))

@@ -15,7 +15,7 @@ from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.queues import EVENTS_KEPT, Queue, QueueFigures
 from sturdis.model.replies import count, text
-from sturdis.queues import changes, memory, reading
+from sturdis.queues import changes, memory, queue_reader
 from sturdis.queues.changes import Step
 from sturdis.queues.memory import MemoryUse
 from sturdis.queues.undo_file import Export
@@ -102,11 +102,11 @@ def plan(
     with Masters(link, one_node=whole_node) as masters:
         usage = memory.total_use(masters)
         if names:
-            candidates = reading.Names(((None, tuple(names)),), 0, 0)
+            candidates = queue_reader.Names(((None, tuple(names)),), 0, 0)
         else:
             own_db_only = link.has_explicit_db and not whole_node
-            candidates = reading.find_on(masters, own_db_only=own_db_only, progress=progress)
-        snapshot = reading.look_on(masters, candidates)
+            candidates = queue_reader.find_on(masters, own_db_only=own_db_only, progress=progress)
+        snapshot = queue_reader.look_on(masters, candidates)
         for db, _names in candidates.by_db:
             in_db = (queue for queue in snapshot.figures if queue.db == db)
             for master, master_link, on_master in masters.iter_queue_owners(in_db):

@@ -23,7 +23,7 @@ from sturdis.access.bullmq.export_format import (
 )
 from sturdis.access.bullmq.lists import ListWalk, without_markers
 from sturdis.access.bullmq.reader import BATCH, ReadJob, read_jobs, skipping_large
-from sturdis.access.bullmq.releases import BULL
+from sturdis.access.bullmq.version_detection import BULL
 from sturdis.access.redis import budget
 from sturdis.access.redis.client import KEYS_A_STEP, Link, ask, steps
 from sturdis.model.bullmq import layout

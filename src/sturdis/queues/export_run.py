@@ -10,9 +10,9 @@ from sturdis.access.bullmq import discovery
 from sturdis.access.bullmq.export_file import ExportFile
 from sturdis.access.bullmq.export_format import KeyLine, QueueLine, SchedulerLine, Source, to_text
 from sturdis.access.bullmq.reader import expiry, read_keys, scan_members, to_fields
-from sturdis.access.bullmq.releases import BULL
 from sturdis.access.bullmq.schedulers import due_times
 from sturdis.access.bullmq.spill import spill
+from sturdis.access.bullmq.version_detection import BULL
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import Link, ask, checked
 from sturdis.access.redis.masters import Masters

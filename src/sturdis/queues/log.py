@@ -9,7 +9,7 @@ from pathlib import Path
 
 from sturdis.access import system
 from sturdis.access.bullmq.export_format import encode
-from sturdis.access.local import running
+from sturdis.access.local import server_registry
 from sturdis.model import formats
 
 
@@ -19,7 +19,7 @@ def path() -> Path:
     Raises:
         OSError: The user has no state directory.
     """
-    return running.state_folder() / "queues.log"
+    return server_registry.state_folder() / "queues.log"
 
 
 def who() -> str:

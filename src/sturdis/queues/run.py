@@ -8,9 +8,9 @@ from msgspec import Struct
 
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.search import Progress
+from sturdis.access.connect import failover
+from sturdis.access.connect.server import Reached, enter
 from sturdis.access.local import clock
-from sturdis.access.reach import failover
-from sturdis.access.reach.server import Reached, enter
 from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import TargetError
@@ -18,7 +18,7 @@ from sturdis.model.address import Address
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.commands import PLAIN
 from sturdis.model.target import ResolvedTarget
-from sturdis.queues import reading, table
+from sturdis.queues import queue_reader, table
 from sturdis.queues.table import Row, Sight
 
 SEARCH_SECONDS = 10.0
@@ -113,11 +113,11 @@ class _Watcher:
         """Search once, and yield tables until it is time to connect and search again."""
         with Masters(link) as masters:
             started_at = time.monotonic()
-            names = reading.find_on(masters, self.search_seconds, progress=self.progress)
+            names = queue_reader.find_on(masters, self.search_seconds, progress=self.progress)
             next_search_at = started_at + max(SEARCH_EVERY, SHARE * (time.monotonic() - started_at))
             while True:
                 cpu_start, previous = time.process_time(), self.before
-                snapshot = self.before = reading.look_on(masters, names)
+                snapshot = self.before = queue_reader.look_on(masters, names)
                 if previous is not None:
                     self.has_shown = True
                     yield _table(snapshot, previous, str(link.address))

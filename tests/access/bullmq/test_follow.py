@@ -4,8 +4,8 @@ import pytest
 
 from sturdis.access.bullmq.follow import Follower
 from sturdis.access.bullmq.waiting import Waiter
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries
-from sturdis.access.reach.server import at_address
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq.events import just_before, order, parse_published
 from sturdis.model.bullmq.queues import Queue

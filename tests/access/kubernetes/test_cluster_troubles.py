@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from sturdis.access.kubernetes import progress
-from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, troubles
+from sturdis.access.kubernetes.pod_problems import DeploymentState, Trouble, troubles
 from sturdis.model.render import pod_scripts
 from sturdis.model.spec import Spec
 from sturdis.text.pasteable import advice_lines

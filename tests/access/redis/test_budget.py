@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from sturdis.access.bullmq import events, reader
 from sturdis.access.bullmq.follow import Follower
-from sturdis.access.redis import room
+from sturdis.access.redis import reply_limits
 from sturdis.access.redis.client import Link, NoRoomError, ask
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports.journal import capture
@@ -33,7 +33,7 @@ LARGE = "x" * 3_000_000
 @pytest.mark.pure
 @given(st.lists(st.integers(0, 30)), st.integers(1, 40))
 def test_batches_keep_the_order_and_the_limit(sizes, limit):
-    batches = [sizes[batch] for batch in room.batches(sizes, limit)]
+    batches = [sizes[batch] for batch in reply_limits.batches(sizes, limit)]
     assert [size for batch in batches for size in batch] == sizes
     assert all(sum(batch) <= limit or len(batch) == 1 for batch in batches)
 
@@ -41,13 +41,13 @@ def test_batches_keep_the_order_and_the_limit(sizes, limit):
 @pytest.mark.pure
 @given(
     st.integers(1, 1 << 36),
-    st.integers(room.FULL_BYTES, 1 << 36),
+    st.integers(reply_limits.FULL_BYTES, 1 << 36),
     st.sampled_from(["noeviction", "allkeys-lru", "volatile-lru"]),
 )
 def test_the_replies_to_two_processes_fit_into_the_free_memory(used, free, policy):
     info = {"used_memory": str(used), "maxmemory": str(used + free), "maxmemory_policy": policy}
     for purpose in ("look", "save"):
-        limits = room.room_of(info | {"errorstat_OOM": "count=7"}, purpose)
+        limits = reply_limits.room_of(info | {"errorstat_OOM": "count=7"}, purpose)
         assert 2 * limits.batch <= limits.item
         assert 2 * 1.25 * limits.item < free  # the allocator rounds up by at most a quarter
         assert limits.batch < 10_000_000
@@ -58,7 +58,7 @@ def test_the_replies_to_two_processes_fit_into_the_free_memory(used, free, polic
 def test_a_server_that_can_evict_locks_always_has_a_limit(free, purpose):
     info = {"used_memory": "9000000", "maxmemory": str(9_000_000 + free)}
     info |= {"maxmemory_policy": "volatile-lru", "db0": "keys=9,expires=1"}
-    assert room.room_of(info, purpose).item < 1 << 20
+    assert reply_limits.room_of(info, purpose).item < 1 << 20
 
 
 @pytest.mark.pure
@@ -72,7 +72,7 @@ def test_a_server_that_can_evict_locks_always_has_a_limit(free, purpose):
     ],
 )
 def test_the_lowest_limit_on_client_buffers_counts(settings, limit):
-    assert room.client_limit(settings, maxmemory=1000) == limit
+    assert reply_limits.client_limit(settings, maxmemory=1000) == limit
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from sturdis.access.redis.masters import Masters
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Pause, Queue
 from sturdis.model.replies import text, texts
-from sturdis.queues import changes, memory, reading
+from sturdis.queues import changes, memory, queue_reader
 from sturdis.queues.undo_file import Export
 from tests import matrix, targets, tiers
 from tests.support import SUPPORT, round_trip
@@ -238,7 +238,7 @@ def test_list_counts_recently_finished_jobs(link):
     link.call("ZADD", QUEUE.key("completed"), now_ms, 3)
 
     with Masters(link) as masters:
-        figures = reading.look_on(masters, reading.find_on(masters)).figures[QUEUE]
+        figures = queue_reader.look_on(masters, queue_reader.find_on(masters)).figures[QUEUE]
 
     assert (figures.failed, figures.completed) == (2, 1)
 

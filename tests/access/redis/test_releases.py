@@ -9,7 +9,7 @@ from sturdis.access.local import binaries
 from sturdis.data.archive.notices import Followed
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import limits
-from sturdis.data.restore import prove, run, snapshot
+from sturdis.data.restore import restore_testing, run, snapshot
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest
 from sturdis.drill.events import Done
@@ -191,11 +191,11 @@ def test_the_archive_of_bullmq_is_proven_before_and_after_a_new_snapshot(row, tm
         archiver.next(Followed)
         with load(live, log, "python", rate=100.0) as jobs:
             wait_for_events(log, Done, 20)
-            assert not prove.prove(url(live), str(store), program).differences
+            assert not restore_testing.prove(url(live), str(store), program).differences
             assert snapshot.make(str(store), program).size > 0
             wait_for_events(log, Done, events_in(log, Done) + 20)
             jobs.end()
-        proof = prove.prove(url(live), str(store), program)
+        proof = restore_testing.prove(url(live), str(store), program)
     assert proof.jobs > 0
     assert not proof.differences
 

@@ -10,7 +10,7 @@ from sturdis.data.archive.layout import Chain, ChainEnd, Place, SegmentHead, Seg
 from sturdis.data.archive.notices import Followed, Shrunk
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import retention
-from sturdis.data.archive.stream.loss import accident_index, deletions
+from sturdis.data.archive.stream.loss import deletion_index, deletions
 from sturdis.data.archive.stream.loss.deletions import ACCIDENTS, Detector
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
 from sturdis.data.archive.stream.parsing import units
@@ -36,8 +36,8 @@ def backup_env(tmp_path):
 
 
 def parts(store):
-    names = [name for chain_names in accident_index.names(store).values() for name in chain_names]
-    return [accident_index.load(store, name) for name in names]
+    names = [name for chain_names in deletion_index.names(store).values() for name in chain_names]
+    return [deletion_index.load(store, name) for name in names]
 
 
 def pad(server):

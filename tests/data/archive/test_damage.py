@@ -12,7 +12,7 @@ from sturdis.data.archive.stores.store import unavailable
 from sturdis.data.archive.stream import damage
 from sturdis.data.archive.stream.writer.integrity import ChainWatch
 from sturdis.data.restore import snapshot
-from sturdis.data.restore.prove import prove
+from sturdis.data.restore.restore_testing import prove
 from sturdis.errors import ArchiveError
 from sturdis.model.target import TargetRequest
 from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored

@@ -6,13 +6,13 @@ from contextlib import ExitStack
 
 import pytest
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.kubernetes.api import connect
 from sturdis.access.local import binaries
-from sturdis.access.reach.server import at_address
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import deployed
 from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.layout import shown_time
 from sturdis.data.archive.stores.opening import open_store
@@ -171,7 +171,7 @@ def test_doctor_reads_the_exports_of_a_redis_cluster(tmp_path):
         url = f"redis://{LOOPBACK}:{home.port}"
         with Link(Address(LOOPBACK, home.port)) as conn:
             conn.call_all(waiting("{mails}", 20))
-            taking.take(at_address(url), store, HOUR_MS)
+            export_creation.take(at_address(url), store, HOUR_MS)
             conn.call("FLUSHALL")
         report = json.loads(sturdis("doctor", url, "--archive", str(store), "--json").stdout)
         (advice,) = (finding["do"] for finding in report["findings"] if finding["id"] == "archive")

@@ -11,10 +11,10 @@ import pytest
 import zstandard
 from msgspec.structs import replace
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.access.reach.server import at_address
 from sturdis.data.archive import layout, lease, notices, segments
-from sturdis.data.archive.exports import records, taking
+from sturdis.data.archive.exports import export_creation, records
 from sturdis.data.archive.exports.run import Exported, Exporter
 from sturdis.data.archive.keys import using_keys
 from sturdis.data.archive.prune import DAY_MS
@@ -381,13 +381,13 @@ def export_a_job(backup_env, *keys):
 def test_exports_can_be_encrypted_rotated_and_restored(backup_env):
     add_job(backup_env)
     plain_store = opened(backup_env)
-    first = taking.take(at_address(backup_env.url), plain_store, 3_600_000)
+    first = export_creation.take(at_address(backup_env.url), plain_store, 3_600_000)
     plain = readable(backup_env)
     export_a_job(backup_env, backup_env.key)
     export_a_job(backup_env, backup_env.key, backup_env.new)
     assert readable(backup_env) == plain
     with pytest.raises(ArchiveError, match="no key was given"):  # an exporter that still runs
-        taking.take(at_address(backup_env.url), plain_store, 3_600_000, previous=first)
+        export_creation.take(at_address(backup_env.url), plain_store, 3_600_000, previous=first)
     new = backup_env.new.option
     for args in (("archive", "run", "--exports", backup_env.url), ("archive", "verify")):
         assert error_code(sturdis(*args, backup_env.store)) == "archive.key"
@@ -434,7 +434,7 @@ def test_newer_exports_work_without_the_old_key(backup_env):
 def test_accepting_a_loss_stores_no_hash_of_the_queue_name(backup_env):
     export_a_job(backup_env, backup_env.key)
     backup_env.server.call("FLUSHALL")
-    taking.take(at_address(backup_env.url), opened(backup_env, backup_env.key), 3_600_000)
+    export_creation.take(at_address(backup_env.url), opened(backup_env, backup_env.key), 3_600_000)
     key = backup_env.key.option
     assert sturdis("archive", "status", backup_env.store, *key).returncode == 1
     succeeds("archive", "accept", backup_env.store, "--queue", QUEUE, *key)

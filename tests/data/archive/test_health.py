@@ -11,9 +11,9 @@ from sturdis.access.redis.client import Link
 from sturdis.data.archive import layout, run, segments
 from sturdis.data.archive.notices import Followed, Interrupted, Recovered, Shrunk, Stored
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.data.archive.stream.wire import NOISE_BYTES
-from sturdis.data.restore.prove import prove
+from sturdis.data.restore.restore_testing import prove
 from sturdis.errors import ArchiveError, SturdisError, UsageError
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
@@ -225,7 +225,7 @@ def test_restoring_the_keys_clears_the_problem(server, store):
     ],
 )
 def test_shrinkage_means_empty_or_under_half(after, before, expected):
-    assert shrinkage.is_far_less(after, before) is expected
+    assert loss_detection.is_far_less(after, before) is expected
 
 
 @pytest.mark.parametrize(

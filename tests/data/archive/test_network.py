@@ -10,7 +10,7 @@ from sturdis.data.archive.stores.bucket_store import PART
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.s3_store import S3Store
 from sturdis.data.archive.stores.store import ExistsError
-from sturdis.data.restore.prove import prove
+from sturdis.data.restore.restore_testing import prove
 from sturdis.errors import ArchiveError
 from sturdis.model.target import TargetRequest
 from tests.support import buckets

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.server import at_address
 from sturdis.data.archive.kinds import open_backup
 from tests.support.backup_sites import Journal, Stream, add
 from tests.support.journals import Journaled, node_application

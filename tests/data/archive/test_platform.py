@@ -12,7 +12,7 @@ import pytest
 import yaml
 from msgspec.structs import astuple
 
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.server import at_address
 from sturdis.cli.archive.run import THRIFTY_SECONDS
 from sturdis.data.archive import cost, heartbeat, run
 from sturdis.data.archive.exports import cost as exports_cost

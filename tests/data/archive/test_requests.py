@@ -4,10 +4,10 @@ from contextlib import closing
 
 import pytest
 
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.server import at_address
 from sturdis.data.archive import cost, layout, segments
 from sturdis.data.archive.exports import cost as exports_cost
-from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.exports.journal.recorder import USUAL, Recorder
 from sturdis.data.archive.exports.journal.segments import FOLDER
 from sturdis.data.archive.notices import Followed
@@ -50,13 +50,13 @@ def test_export_does_not_download_its_own_change_log(server, store):
     server.call_all(waiting("mails", 3))
     target = at_address(f"redis://{LOOPBACK}:{server.port}")
     with closing(Recorder(target, store, lambda _notice: None, USUAL)) as journal:
-        first = taking.take(target, store, HOUR_MS, journal=journal)
+        first = export_creation.take(target, store, HOUR_MS, journal=journal)
         for _segment in range(10):
             assert journal.uploader.flush(30)
         assert len(store.objects(FOLDER)) >= 10
         store.read_names.clear()
         store.listings.clear()
-        taking.take(target, store, HOUR_MS, previous=first, journal=journal)
+        export_creation.take(target, store, HOUR_MS, previous=first, journal=journal)
     assert len(store.read_names) <= exports_cost.PER_EXPORT.reads, store.read_names
     assert len(store.listings) <= exports_cost.PER_EXPORT.listings
 

@@ -8,10 +8,10 @@ from threading import Event
 import pytest
 from pyrage import x25519
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.access.reach.server import at_address
 from sturdis.data.archive import lease, run, schedule, segments, status
-from sturdis.data.archive.exports import inventory, taking
+from sturdis.data.archive.exports import export_creation, inventory
 from sturdis.data.archive.exports.run import Exporter
 from sturdis.data.archive.layout import Proof
 from sturdis.data.archive.notices import Followed, MaintenanceFailed, Proven, Removed
@@ -20,7 +20,7 @@ from sturdis.data.archive.stream.writer.maintenance import Policy, Round
 from sturdis.data.restore import points, snapshot
 from sturdis.data.restore.maintenance import maintain
 from sturdis.data.restore.plan import AtTime
-from sturdis.data.restore.prove import RIGHTS, prove
+from sturdis.data.restore.restore_testing import RIGHTS, prove
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
 from tests.support.archives import (
@@ -215,7 +215,7 @@ def test_with_exports_only_a_queue_with_unfinished_jobs_is_lost(state, is_loss, 
     server.call("HSET", "bull:temporary:1", "name", "a", "data", "{}", "opts", "{}", "timestamp", 1)
     server.call("ZADD", f"bull:temporary:{state}", 1, 1)
     server.call("SET", "bull:temporary:id", 1)
-    assert taking.take(at_address(url(server)), store, DAY_MS).jobs == 1
+    assert export_creation.take(at_address(url(server)), store, DAY_MS).jobs == 1
     server.call("DEL", *server.call("KEYS", "bull:temporary:*"))
     assert bool(inventory.status(store, at_address(url(server))).problems) is is_loss
 
@@ -242,13 +242,13 @@ def test_damaged_export_fails_status_until_the_next_export(server, store, tmp_pa
     server.call("HSET", "bull:mails:1", "name", "a", "data", "{}", "opts", "{}", "timestamp", 1)
     server.call("ZADD", "bull:mails:delayed", 1, 1)
     server.call("SET", "bull:mails:id", 1)
-    taking.take(at_address(url(server)), store, DAY_MS)
+    export_creation.take(at_address(url(server)), store, DAY_MS)
     (path,) = (tmp_path / "archive").glob("exports/*.jsonl.zst")
     path.write_bytes(path.read_bytes()[:-5])
     args = ("restore", str(store), "--queue", "mails", "--to", "now", "--into", url(server))
     assert error_code(sturdis(*args, "--yes")) == "archive.damaged"
     assert "was found damaged" in inventory.status(store).problems[0]
-    taking.take(at_address(url(server)), store, DAY_MS)
+    export_creation.take(at_address(url(server)), store, DAY_MS)
     assert inventory.status(store).problems == ()
 
 

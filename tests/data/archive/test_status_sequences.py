@@ -16,7 +16,7 @@ from sturdis.data.archive.notices import Followed
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import snapshot
 from sturdis.data.restore.plan import AtTime, Latest
-from sturdis.data.restore.prove import prove
+from sturdis.data.restore.restore_testing import prove
 from sturdis.data.restore.run import RestoreRequest, temporary_restore
 from sturdis.errors import ArchiveError
 from sturdis.model.target import TargetRequest

@@ -10,8 +10,8 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.access.reach.server import at_address
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.notices import Followed
 from sturdis.data.archive.stores.folder_store import FolderStore

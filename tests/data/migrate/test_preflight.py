@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from sturdis.data.migrate import preflight
 from sturdis.data.migrate.compatibility import Inventory, OtherKeys
-from sturdis.data.migrate.observed import Observed
 from sturdis.data.migrate.plan import Note
 from sturdis.data.migrate.preflight import Survey
+from sturdis.data.migrate.server_state import Observed
 from sturdis.errors import MigrateError
 from sturdis.model import providers
 

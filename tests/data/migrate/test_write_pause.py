@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from sturdis.data.migrate.cluster_place import disconnect_until_gone
+from sturdis.data.migrate.cluster_environment import disconnect_until_gone
 from sturdis.data.migrate.server import MovingServer
 from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until

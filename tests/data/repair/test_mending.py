@@ -2,8 +2,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.data.repair import mending, units
-from sturdis.data.repair.mending import Increment, MendedFiles
+from sturdis.data.repair import increment_repair, units
+from sturdis.data.repair.increment_repair import Increment, MendedFiles
 from sturdis.data.shared.job_states import Job
 from sturdis.model.aof.scan import run, scan
 from tests.data.repair.mails import BASE, SELECT, add, complete, fetch, flipped
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.pure
 
 def mend(*texts: bytes, deep: bool = False) -> MendedFiles:
     files = [Increment(f"{n}.incr.aof", text) for n, text in enumerate(texts)]
-    return mending.mend(files, units.KNOWN, deep=deep)
+    return increment_repair.mend(files, units.KNOWN, deep=deep)
 
 
 def written(mended: MendedFiles, *texts: bytes) -> bytes:
@@ -113,7 +113,7 @@ def test_invalid_select_keeps_the_database(odd):
 
 def test_commands_after_a_lost_file_are_treated_as_after_a_gap():
     files = [Increment("2.incr.aof", SELECT + REST, lost_before=True)]
-    mended = mending.mend(files, units.KNOWN)
+    mended = increment_repair.mend(files, units.KNOWN)
     assert mended.explicit == 1
 
 

@@ -9,7 +9,7 @@ from sturdis.data.archive.interface import Loss
 from sturdis.data.archive.restores import Contact, Outage, Timeline
 from sturdis.data.restore.auto import decision, timeline
 from sturdis.data.restore.auto.decision import Contents, ServerFacts, Situation
-from sturdis.health.watch.judge import auto_restores
+from sturdis.health.watch.alerting import auto_restores
 from sturdis.model import formats
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.queues import Queue

@@ -14,7 +14,7 @@ from sturdis.data.archive import segments
 from sturdis.data.archive.notices import Followed, Proven, RestoreLimited, SnapshotBegun
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.writer.maintenance import Policy, Round
-from sturdis.data.restore import prove, run
+from sturdis.data.restore import restore_testing, run
 from sturdis.data.restore.maintenance import maintain
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest
@@ -114,7 +114,7 @@ def restore_into(store, target):
 def test_a_whole_restore_equals_the_archived_server(row, tmp_path):
     with archived(row, tmp_path, lambda live: write(live, row, "snapshot:")) as (live, store):
         write(live, row, "stream:")
-        assert prove.prove(url(live), store, None).differences == ()
+        assert restore_testing.prove(url(live), store, None).differences == ()
         assert archive.status(store, url(live)).problems == ()
         expected = contents(live)
     with start_server(tmp_path / "twin", server=row.server) as twin:
@@ -210,11 +210,11 @@ def test_status_fails_while_a_key_needs_a_newer_server(tmp_path):
         assert "seats (array)" in outcome.obstacle
         assert outcome.removed is None
         with pytest.raises(DataError, match="only the queues"):
-            prove.prove(url(live), store, None)
+            restore_testing.prove(url(live), store, None)
         assert "seats (array)" in problems()
         assert "the last restore test could not run: only the queues" in problems()
         live.call("DEL", "seats")
-        assert prove.prove(url(live), store, None).differences == ()
+        assert restore_testing.prove(url(live), store, None).differences == ()
         assert problems() == ""
 
 

@@ -12,7 +12,7 @@ from sturdis.data.archive import segments
 from sturdis.data.archive.notices import Followed, RestoreLimited, SnapshotBegun
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.writer.maintenance import Policy
-from sturdis.data.restore import prove, run
+from sturdis.data.restore import restore_testing, run
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest
 from sturdis.errors import DataError
@@ -81,7 +81,7 @@ def test_the_backup_starts_without_a_warning_and_restores_everything(product, tm
         live.call("RESTORE", "copy", 0, live.call("DUMP", "hash"))
         wait_until_stored(live)
         assert archive.status(str(store), url(live)).problems == ()
-        assert prove.prove(url(live), str(store), None).differences == ()
+        assert restore_testing.prove(url(live), str(store), None).differences == ()
         expected = contents(live)
     chain = segments.chains(store)[0]
     place = chain.snapshots[0]
@@ -119,7 +119,7 @@ def test_an_unknown_command_fails_the_status_and_the_restore_test(product, tmp_p
         wait_until_stored(live)
         (problem,) = archive.status(str(store), url(live)).problems
         with pytest.raises(DataError) as failure:
-            prove.prove(url(live), str(store), None)
+            restore_testing.prove(url(live), str(store), None)
     assert "tags (written by NEWADD)" in problem
     assert "tags (written by NEWADD)" in failure.value.why
     assert f"{product}-server>=9.9" in failure.value.do

@@ -15,8 +15,8 @@ from sturdis.data.archive import status
 from sturdis.data.archive.notices import Followed, ServerRestored
 from sturdis.data.restore import swap
 from sturdis.data.restore.fetching import without_transactions
-from sturdis.health.doctor.judge import transactions
 from sturdis.health.doctor.observe import server as observe_server
+from sturdis.health.doctor.rules import transactions
 from sturdis.health.doctor.run import doctor
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import SPARE_IDS

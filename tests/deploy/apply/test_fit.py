@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from sturdis.deploy.apply import fit, objections, plan, running_server, topology
+from sturdis.deploy.apply import plan, pod_compatibility, preflight, running_server, topology
 from sturdis.deploy.apply.facts import DataFile, RunningServer
 from sturdis.errors import ClusterError
 from sturdis.model import spec as specs
@@ -29,7 +29,7 @@ def takeover(spec, server, **other):
 
 
 def codes(spec, facts):
-    return [error.code for error in fit.objections(spec, facts)]
+    return [error.code for error in pod_compatibility.objections(spec, facts)]
 
 
 @pytest.mark.slow
@@ -37,7 +37,7 @@ def codes(spec, facts):
 def test_the_data_fits_or_the_advised_limit_makes_it_fit(used, maxmemory):
     spec = Spec(memory=Memory(maxmemory=maxmemory))
     server = RunningServer(used)
-    errors = [*fit.objections(spec, takeover(spec, server))]
+    errors = [*pod_compatibility.objections(spec, takeover(spec, server))]
     if not errors:
         assert used < specs.maxmemory(spec)
         return
@@ -93,20 +93,22 @@ def files(owner, group, mode):
 def test_files_matter_only_if_the_volume_ignores_fs_group(owner, group, mode, advice):
     server = RunningServer(1, user=owner, files=files(owner, group, mode))
     assert not codes(SPEC, takeover(SPEC, server))
-    errors = [*fit.objections(SPEC, takeover(SPEC, server, applies_fs_group=False))]
+    errors = [*pod_compatibility.objections(SPEC, takeover(SPEC, server, applies_fs_group=False))]
     assert [error.do.endswith(advice) for error in errors] == ([True] if advice else [])
 
 
 def test_what_could_not_be_checked_is_listed():
     root = RunningServer(1, user=0, files=files(0, 0, 0o644))
-    assert not [*fit.unchecked(SPEC, takeover(SPEC, root))]
-    (doubt,) = fit.unchecked(SPEC, takeover(SPEC, root, applies_fs_group=Unseen("forbidden")))
+    assert not [*pod_compatibility.unchecked(SPEC, takeover(SPEC, root))]
+    (doubt,) = pod_compatibility.unchecked(
+        SPEC, takeover(SPEC, root, applies_fs_group=Unseen("forbidden"))
+    )
     assert "forbidden" in doubt
     down = Unseen("no server is running")
-    assert len([*fit.unchecked(SPEC, takeover(SPEC, down))]) == 2
-    assert not [*fit.unchecked(SPEC, running(SPEC, running=down))]
+    assert len([*pod_compatibility.unchecked(SPEC, takeover(SPEC, down))]) == 2
+    assert not [*pod_compatibility.unchecked(SPEC, running(SPEC, running=down))]
     smaller = structs.replace(SPEC, memory=Memory("512Mi"))
-    assert len([*fit.unchecked(smaller, running(SPEC, running=down))]) == 1
+    assert len([*pod_compatibility.unchecked(smaller, running(SPEC, running=down))]) == 1
 
 
 @pytest.mark.parametrize(
@@ -139,6 +141,6 @@ def test_a_server_that_is_down_does_not_become_three():
     single = Spec(access=Access(password_secret="redis-passwords"))
     group = structs.replace(single, topology="sentinel")
     facts = running(single, pod=pod(single, ready=False))
-    for refuse in (topology.refuse_to_prepare, lambda *both: objections.refuse(*both, adopt=False)):
+    for refuse in (topology.refuse_to_prepare, lambda *both: preflight.refuse(*both, adopt=False)):
         with pytest.raises(ClusterError, match="is not ready"):
             refuse(group, facts)

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from sturdis.access.kubernetes import rights
-from sturdis.access.kubernetes.rights import Right
-from sturdis.deploy.apply import objections, takeover
+from sturdis.access.kubernetes import rbac
+from sturdis.access.kubernetes.rbac import Right
+from sturdis.deploy.apply import preflight, takeover
 from sturdis.deploy.apply.facts import Facts, optional_rights, required_rights
 from sturdis.errors import ClusterError
 from sturdis.model.facts import Unseen
@@ -38,7 +38,7 @@ FOREIGN = {"by": "kubectl-client-side-apply", "operation": "Update"}
 
 def refusal(spec: Spec, facts: Facts, *, adopt: bool = False) -> ClusterError:
     with pytest.raises(ClusterError) as exc_info:
-        objections.refuse(spec, facts, adopt=adopt)
+        preflight.refuse(spec, facts, adopt=adopt)
     return exc_info.value
 
 
@@ -53,17 +53,17 @@ def changed(facts: Facts, ref: Ref, change: Callable[[Manifest], Any]) -> Facts:
 
 @pytest.mark.parametrize("adopt", [True, False])
 def test_accepts_empty_cluster_and_own_deployment(adopt):
-    objections.refuse(SPEC, nothing(SPEC), adopt=adopt)
-    objections.refuse(SPEC, running(SPEC), adopt=adopt)
+    preflight.refuse(SPEC, nothing(SPEC), adopt=adopt)
+    preflight.refuse(SPEC, running(SPEC), adopt=adopt)
 
 
 @pytest.mark.parametrize(("version", "taken"), [((1, 26), False), ((1, 27), True), ((1, 40), True)])
 def test_rejects_api_server_that_would_drop_fields(version, taken):
     if taken:
-        rights.refuse_old(version)
+        rbac.refuse_old(version)
         return
     with pytest.raises(ClusterError, match=r"1\.26") as exc_info:
-        rights.refuse_old(version)
+        rbac.refuse_old(version)
     assert exc_info.value.code == "cluster.too_old"
     assert "1.27" in exc_info.value.do
 
@@ -73,10 +73,10 @@ def test_every_missing_right_is_named_with_verb_and_kind():
     with pytest.raises(
         ClusterError, match=r"do not have permission to patch statefulsets\.apps in"
     ) as exc_info:
-        rights.refuse_unallowed(missing, COMMANDS)
+        rbac.refuse_unallowed(missing, COMMANDS)
     assert exc_info.value.code == "cluster.forbidden"
     assert "create namespaces" in exc_info.value.why
-    rights.refuse_unallowed([], COMMANDS)
+    rbac.refuse_unallowed([], COMMANDS)
 
 
 def test_requests_only_needed_permissions():
@@ -93,7 +93,7 @@ def test_rejects_foreign_objects_and_names_their_owner():
     assert error.code == "cluster.foreign"
     assert "kubectl-client-side-apply" in error.why
     assert "--adopt" in error.do
-    objections.refuse(SPEC, running(SPEC, **FOREIGN), adopt=True)
+    preflight.refuse(SPEC, running(SPEC, **FOREIGN), adopt=True)
 
 
 def test_warns_of_a_helm_release():
@@ -130,7 +130,7 @@ def test_always_rejects_objects_managed_by_gitops(adopt, change, keeper):
 def test_label_without_an_application_is_not_argo_cd():
     labels = {"labels": {"app.kubernetes.io/instance": "cache"}}
     facts = changed(running(SPEC), CLIENTS, lambda manifest: manifest["metadata"].update(labels))
-    objections.refuse(SPEC, facts, adopt=False)
+    preflight.refuse(SPEC, facts, adopt=False)
 
 
 def test_never_adopts_objects_of_an_operator():
@@ -159,7 +159,7 @@ def test_larger_claim_suggests_a_spec_change():
 
 
 def test_equivalent_quantity_is_the_same_size():
-    objections.refuse(SPEC, running(SPEC, claim=claim(size="10240Mi")), adopt=False)
+    preflight.refuse(SPEC, running(SPEC, claim=claim(size="10240Mi")), adopt=False)
 
 
 @pytest.mark.parametrize("adopt", [True, False])
@@ -180,20 +180,20 @@ def test_a_claim_of_another_class_is_refused():
 def test_missing_storage_class_matters_only_for_a_new_claim():
     error = refusal(SPEC, nothing(SPEC, storage_class=None))
     assert error.code == "cluster.storage_class"
-    objections.refuse(SPEC, running(SPEC, storage_class=None), adopt=False)
-    objections.refuse(SPEC, nothing(SPEC, storage_class=Unseen("forbidden")), adopt=False)
+    preflight.refuse(SPEC, running(SPEC, storage_class=None), adopt=False)
+    preflight.refuse(SPEC, nothing(SPEC, storage_class=Unseen("forbidden")), adopt=False)
 
 
 def test_default_storage_class_accepts_any_claim():
     anything = Spec(storage=Storage(storage_class=None))
-    objections.refuse(anything, running(anything, claim=claim(storage_class="gp3")), adopt=False)
+    preflight.refuse(anything, running(anything, claim=claim(storage_class="gp3")), adopt=False)
 
 
 def test_existing_claim_must_exist_in_any_class():
     theirs = Spec(storage=Storage(existing_claim="jobs"))
     error = refusal(theirs, nothing(theirs))
     assert (error.code, error.what) == ("cluster.claim", "PVC jobs does not exist")
-    objections.refuse(theirs, running(theirs, claim=claim(storage_class="gp3")), adopt=False)
+    preflight.refuse(theirs, running(theirs, claim=claim(storage_class="gp3")), adopt=False)
 
 
 SECURED = Spec(access=Access(password_secret="redis-access"))
@@ -220,7 +220,7 @@ def test_advice_for_an_incomplete_secret_touches_only_the_missing_keys(keys):
 def test_accepts_complete_or_unreadable_secret():
     all_keys = frozenset({"password", "exporter-password", "sturdis-password", "more"})
     for keys in (all_keys, Unseen("forbidden")):
-        objections.refuse(SECURED, nothing(SECURED, secret_keys=keys), adopt=False)
+        preflight.refuse(SECURED, nothing(SECURED, secret_keys=keys), adopt=False)
 
 
 def test_rejects_page_without_its_password_early():
@@ -229,7 +229,7 @@ def test_rejects_page_without_its_password_early():
     assert error.code == "cluster.secret"
     assert "create secret generic page --from-env-file=/dev/stdin" in error.do
     for keys in (frozenset({"password"}), Unseen("forbidden")):
-        objections.refuse(spec, nothing(spec, page_secret_keys=keys), adopt=False)
+        preflight.refuse(spec, nothing(spec, page_secret_keys=keys), adopt=False)
 
 
 def test_watch_requires_a_notification_url():
@@ -238,7 +238,7 @@ def test_watch_requires_a_notification_url():
     only_beats = nothing(spec, watch_secret_keys=frozenset({"STURDIS_HEARTBEAT"}))
     assert "is missing the key STURDIS_NOTIFY" in refusal(spec, only_beats).what
     for keys in (frozenset({"STURDIS_NOTIFY"}), Unseen("forbidden")):
-        objections.refuse(spec, nothing(spec, watch_secret_keys=keys), adopt=False)
+        preflight.refuse(spec, nothing(spec, watch_secret_keys=keys), adopt=False)
 
 
 def test_terminating_namespace_gets_a_wait_command():
@@ -254,9 +254,7 @@ def test_rejects_bare_pod_with_the_same_name():
     error = refusal(SPEC, nothing(SPEC, pod=foreign))
     assert error.code == "cluster.foreign"
     assert "pod/redis-0" in error.what
-    objections.refuse(
-        SPEC, nothing(SPEC, pod=pod(SPEC)), adopt=False
-    )  # adopt_command was cut short
+    preflight.refuse(SPEC, nothing(SPEC, pod=pod(SPEC)), adopt=False)  # adopt_command was cut short
 
 
 @pytest.mark.parametrize("adopt", [True, False])
@@ -311,7 +309,7 @@ def test_does_not_adopt_statefulset_with_data_elsewhere(change, said):
 )
 def test_adopts_statefulset_with_matching_data_path(words):
     facts = foreign_set(lambda manifest: _arguments(manifest, *words))
-    objections.refuse(SPEC, facts, adopt=True)
+    preflight.refuse(SPEC, facts, adopt=True)
 
 
 def test_warns_when_adoption_removes_the_password():
@@ -349,4 +347,4 @@ def test_pod_that_restores_from_an_archive_requires_it():
     assert error.code == "cluster.claim"
     assert "logs redis-0 -c restore" in error.do
     waiting["status"]["initContainerStatuses"] = [{"name": "restore", "state": {"terminated": {}}}]
-    objections.refuse(SPEC, running(SPEC, pod=waiting), adopt=False)
+    preflight.refuse(SPEC, running(SPEC, pod=waiting), adopt=False)

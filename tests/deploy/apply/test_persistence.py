@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from sturdis.deploy.apply import objections, takeover
+from sturdis.deploy.apply import preflight, takeover
 from sturdis.deploy.apply.facts import Facts, Persistence
 from sturdis.deploy.apply.takeover import parse
 from sturdis.errors import ClusterError
@@ -46,12 +46,12 @@ def facts(settings: Persistence | Unseen | None, *args: str, **other: Any) -> Fa
 
 def refusal(found: Facts, *, adopt: bool = True) -> ClusterError:
     with pytest.raises(ClusterError) as exc_info:
-        objections.refuse(SPEC, found, adopt=adopt)
+        preflight.refuse(SPEC, found, adopt=adopt)
     return exc_info.value
 
 
 def test_adopts_server_with_intact_aof_without_warning():
-    objections.refuse(SPEC, facts(parse(WHOLE)), adopt=True)
+    preflight.refuse(SPEC, facts(parse(WHOLE)), adopt=True)
     assert list(takeover.persistence_warnings(SPEC, facts(parse(WHOLE)))) == []
 
 
@@ -102,7 +102,7 @@ def test_does_not_adopt_server_of_unknown_persistence(told, words):
 )
 def test_unreachable_server_is_judged_by_its_arguments_with_a_warning(words):
     cluster_facts = facts(Unseen("you may not create pods/exec"), *words)
-    objections.refuse(SPEC, cluster_facts, adopt=True)
+    preflight.refuse(SPEC, cluster_facts, adopt=True)
     (warning,) = takeover.persistence_warnings(SPEC, cluster_facts)
     assert "pods/exec" in warning
 
@@ -130,11 +130,11 @@ def test_hidden_settings_do_not_block_adoption():
     settings = parse(WHOLE.replace(FILES, "config-dir:\nconfig-appendfilename:\n"))
     assert isinstance(settings, Persistence)
     assert settings.settings == {}
-    objections.refuse(SPEC, facts(settings), adopt=True)
+    preflight.refuse(SPEC, facts(settings), adopt=True)
 
 
 def test_statefulset_without_pod_or_claim_has_no_data_to_lose():
-    objections.refuse(SPEC, facts(None, pod=None, claim=None), adopt=True)
+    preflight.refuse(SPEC, facts(None, pod=None, claim=None), adopt=True)
 
 
 def test_scaled_down_foreign_statefulset_is_not_adopted_unchecked():
@@ -152,7 +152,7 @@ def test_our_own_server_need_not_be_asked():
     assert takeover.asked(None, by_hand()) == "redis"
     ours = running(SPEC).live[Ref(STATEFUL_SET, "redis", "redis")]
     assert takeover.asked(ours, by_hand()) is None
-    objections.refuse(SPEC, running(SPEC, by="kubectl", operation="Update"), adopt=True)
+    preflight.refuse(SPEC, running(SPEC, by="kubectl", operation="Update"), adopt=True)
 
 
 @pytest.mark.parametrize("adopt", [True, False])
@@ -199,5 +199,5 @@ def test_does_not_adopt_service_with_manual_endpoints():
 
 
 def test_accepts_own_service_and_one_without_other_endpoints():
-    objections.refuse(SPEC, running(SPEC, service_pods={}), adopt=True)
-    objections.refuse(SPEC, facts(parse(WHOLE), service_pods={CLIENTS: ()}), adopt=True)
+    preflight.refuse(SPEC, running(SPEC, service_pods={}), adopt=True)
+    preflight.refuse(SPEC, facts(parse(WHOLE), service_pods={CLIENTS: ()}), adopt=True)

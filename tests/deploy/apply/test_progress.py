@@ -3,7 +3,7 @@
 import pytest
 
 from sturdis.access.kubernetes import progress
-from sturdis.access.kubernetes.troubles import DeploymentState, Trouble
+from sturdis.access.kubernetes.pod_problems import DeploymentState, Trouble
 from tests.support.pod_states import container, scene
 
 pytestmark = pytest.mark.pure

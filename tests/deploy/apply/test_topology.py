@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from sturdis.deploy.apply import members, objections, topology
+from sturdis.deploy.apply import members, preflight, topology
 from sturdis.deploy.apply.facts import Facts
 from sturdis.deploy.apply.members import Member, SentinelState, Verb
 from sturdis.deploy.apply.plan import Action, Step
@@ -54,7 +54,7 @@ def facts_of(has: Spec, wanted: Spec, **other) -> Facts:
 
 
 def steps_of(spec: Spec, facts: Facts) -> tuple[Step, ...]:
-    objections.refuse(spec, facts, adopt=False)
+    preflight.refuse(spec, facts, adopt=False)
     return topology.arrange(spec, facts, planned(spec, facts))
 
 
@@ -158,7 +158,7 @@ def test_handover_is_not_repeated_and_the_old_spec_reverts_it():
 )
 def test_rejects_changes_that_could_lose_jobs_or_hang(has, wanted, other, why):
     with pytest.raises(SturdisError) as exc_info:
-        objections.refuse(wanted, facts_of(has, wanted, **other), adopt=True)
+        preflight.refuse(wanted, facts_of(has, wanted, **other), adopt=True)
     assert why in exc_info.value.why
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.deploy.apply import objections, takeover
+from sturdis.deploy.apply import preflight, takeover
 from sturdis.deploy.apply.facts import Facts
 from sturdis.errors import DataError
 from sturdis.model import servers
@@ -130,7 +130,7 @@ def serving(image: str, *, started: bool = True, **more: Any) -> Facts:
 
 def test_a_server_that_cannot_read_the_data_is_refused():
     with pytest.raises(DataError) as exc_info:
-        objections.refuse(on("redis:7.0.15"), serving("redis:8.0.2"), adopt=False)
+        preflight.refuse(on("redis:7.0.15"), serving("redis:8.0.2"), adopt=False)
     error = exc_info.value
     assert (error.code, error.exit_status) == ("data.newer_server", 11)
     assert error.what == "redis 7.0.15 cannot read data written by redis 8.0.2"
@@ -150,7 +150,7 @@ def test_a_server_that_cannot_read_the_data_is_refused():
 )
 def test_warns_of_irreversible_or_unknown_upgrade(new, words):
     facts = serving("redis:7.0.15")
-    objections.refuse(on(new), facts, adopt=False)
+    preflight.refuse(on(new), facts, adopt=False)
     (warning,) = takeover.server_warnings(on(new), facts)
     assert words in warning
 
@@ -158,18 +158,18 @@ def test_warns_of_irreversible_or_unknown_upgrade(new, words):
 def test_running_server_overrides_its_image():
     facts = replace(serving("redis:7.0.15"), server=Server("redis", (8, 0, 2), ""))
     with pytest.raises(DataError):
-        objections.refuse(on("redis:7.2.4"), facts, adopt=False)
+        preflight.refuse(on("redis:7.2.4"), facts, adopt=False)
 
 
 def test_image_that_never_ran_blocks_nothing():
     """As it stands when a mistaken image is mended: it does not even start."""
     facts = serving("redis:8.4.0", started=False)
-    objections.refuse(on("redis:8.0.2"), facts, adopt=False)
+    preflight.refuse(on("redis:8.0.2"), facts, adopt=False)
     (warning,) = takeover.server_warnings(on("redis:8.0.2"), facts)
     assert "redis:8.0.2 will not start" in warning
 
 
 @pytest.mark.parametrize("facts", [serving("redis:8.0.2"), nothing(Spec())])
 def test_unchanged_or_absent_server_gives_no_warning(facts):
-    objections.refuse(on("redis:8.0.2"), facts, adopt=False)
+    preflight.refuse(on("redis:8.0.2"), facts, adopt=False)
     assert list(takeover.server_warnings(on("redis:8.0.2"), facts)) == []

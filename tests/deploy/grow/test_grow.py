@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.deploy.apply.plan import Action
 from sturdis.deploy.grow import plan, run
 from sturdis.errors import ClusterError

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.deploy.grow import plan
 from sturdis.model.manifests import Manifest
 from tests.support.cluster_objects import COMMANDS

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.access.local import binaries, holdings
+from sturdis.access.local import binaries, replication_position
 from sturdis.deploy.up.sentinel.cold_start import ElectedData
 from sturdis.errors import AccessError
 from sturdis.model.address import Address
@@ -117,7 +117,9 @@ def test_replicas_do_not_sync_from_a_master_changed_after_election(data, tmp_pat
 @pytest.mark.slow
 def test_replaced_base_invalidates_the_election(data):
     folder = data / "server-1"
-    elected = ElectedData(holdings.read(folder), holdings.closed_files(folder))
+    elected = ElectedData(
+        replication_position.read(folder), replication_position.closed_files(folder)
+    )
     assert elected.is_in(folder)
     (base,) = folder.glob("appendonlydir/*.base.rdb")
     shutil.copy(max(data.glob("server-2/appendonlydir/*.base.rdb")), base)

@@ -7,7 +7,7 @@ from urllib.parse import quote
 import platformdirs
 import pytest
 
-from sturdis.access.local import archives, data_folder, programs
+from sturdis.access.local import archives, binary_records, data_folder
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.copy.server import hold_note
@@ -120,10 +120,10 @@ def test_a_newer_record_of_a_sentinel_deployment_is_refused(name, tmp_path):
 def test_unversioned_state_is_version_1(tmp_path):
     state_file("servers", tmp_path).symlink_to("/opt/redis-server")
     state_file("archives", tmp_path).write_text('{"store": "file:///store", "chain": "a"}')
-    assert programs.recall(tmp_path) == "/opt/redis-server"
+    assert binary_records.recall(tmp_path) == "/opt/redis-server"
     assert archives.recall(tmp_path) == archives.KnownArchive("file:///store", "a")
-    programs.remember(tmp_path, "/opt/100%\udcff/redis-server")
-    assert programs.recall(tmp_path) == "/opt/100%\udcff/redis-server"
+    binary_records.remember(tmp_path, "/opt/100%\udcff/redis-server")
+    assert binary_records.recall(tmp_path) == "/opt/100%\udcff/redis-server"
 
 
 def test_reads_both_copy_note_formats_and_rejects_newer():

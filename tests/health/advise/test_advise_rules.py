@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from sturdis.health.advise import moves, room, tuning
-from sturdis.health.advise.room import Benchmark
+from sturdis.health.advise import resource_headroom, scaling, tuning
+from sturdis.health.advise.resource_headroom import Benchmark
 from sturdis.health.advise.workload import QueueSize, Sample, Workload, between
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.facts import NotVisible
@@ -68,7 +68,9 @@ def test_cpu_usage_is_that_of_the_main_thread():
 def fits(load: Workload = LOAD, downtime: float = 60, **info: object) -> dict[str, float | None]:
     fields = INFO | {name: str(value) for name, value in info.items()}
     facts = replace(HEALTHY, info=fields)
-    return {resource.name: resource.times for resource in room.rooms(facts, load, downtime)}
+    return {
+        resource.name: resource.times for resource in resource_headroom.rooms(facts, load, downtime)
+    }
 
 
 def test_limits_are_sorted_by_headroom_with_unknown_last():
@@ -90,14 +92,18 @@ def test_restart_time_is_compared_with_allowed_downtime():
 
 def test_unset_and_invisible_limit_is_unknown():
     hidden = replace(HEALTHY, machine=NotVisible("elsewhere"), info=INFO | {"maxmemory": "0"})
-    headroom = {resource.name: resource.times for resource in room.rooms(hidden, LOAD, 60)}
+    headroom = {
+        resource.name: resource.times for resource in resource_headroom.rooms(hidden, LOAD, 60)
+    }
     assert headroom["memory"] is None
     assert headroom["disk"] is None
 
 
 def test_benchmark_estimates_maximum_throughput():
     measured = Benchmark("valkey 9.1.2", 3000, 150, processor=0.6)
-    headroom = {resource.name: resource for resource in room.rooms(HEALTHY, LOAD, 60, measured)}
+    headroom = {
+        resource.name: resource for resource in resource_headroom.rooms(HEALTHY, LOAD, 60, measured)
+    }
     assert headroom["benchmark"].times == pytest.approx(40)
     assert "100 of 4000 jobs/s" in headroom["benchmark"].seen
 
@@ -125,9 +131,9 @@ def test_distinguishes_cpu_starvation_from_a_busy_server():
     assert about(replace(LOAD, processor=0.6, mix=script.mix)) == []
 
 
-def judged(load: Workload = LOAD, *, is_replica: bool = False, **info: object) -> moves.Verdict:
+def judged(load: Workload = LOAD, *, is_replica: bool = False, **info: object) -> scaling.Verdict:
     facts = replace(HEALTHY, info=INFO | {name: str(value) for name, value in info.items()})
-    return moves.judge(room.rooms(facts, load, 60), load, is_replica=is_replica)
+    return scaling.judge(resource_headroom.rooms(facts, load, 60), load, is_replica=is_replica)
 
 
 def test_server_with_headroom_needs_no_change():
@@ -149,6 +155,9 @@ def test_idle_server_or_replica_gives_no_verdict():
 
 
 def test_every_limit_has_a_remedy():
-    names = {resource.name for resource in room.rooms(HEALTHY, LOAD, 60, Benchmark("", 1, 1, 1))}
+    names = {
+        resource.name
+        for resource in resource_headroom.rooms(HEALTHY, LOAD, 60, Benchmark("", 1, 1, 1))
+    }
     names |= set(fits(latest_fork_usec=1000))
-    assert names == frozenset().union(*(move.helps for move in moves.MOVES))
+    assert names == frozenset().union(*(move.helps for move in scaling.MOVES))

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.access.local.survey import find_server
+from sturdis.access.local.folder_scan import find_server
 from sturdis.access.redis.client import Link
 from sturdis.model.address import Address
-from sturdis.model.aof.forms import FolderServer
+from sturdis.model.aof.legacy_formats import FolderServer
 from sturdis.text.pasteable import advice_lines
 from tests import matrix
 from tests.support import start_corpus

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from sturdis.errors import DataError
-from sturdis.health.doctor.mend.append_only import OldFile, SwitchOnFacts, switch_on_plan
+from sturdis.health.doctor.fixes.append_only import OldFile, SwitchOnFacts, switch_on_plan
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Neighbour, NotVisible, OldSnapshot
 

@@ -10,7 +10,7 @@ from sturdis.errors import CODES
 from sturdis.health.doctor.catalog import CATALOG, REPORTED_BY_DOCTOR, Trait, ids_with
 from sturdis.health.doctor.logs import kinds
 from sturdis.health.verify.checks import CHECKS
-from sturdis.health.watch.judge.ids import known_ids
+from sturdis.health.watch.alerting.ids import known_ids
 from sturdis.model.bullmq.problems import FINDING_IDS
 
 pytestmark = pytest.mark.pure

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import KeyCheck, Load, SlowCommand, Standstill
 from sturdis.health.doctor.history import Event, History, Job
-from sturdis.health.doctor.judge import connections, memory
-from sturdis.model.bullmq import releases
+from sturdis.health.doctor.rules import connections, memory
+from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.problems import Kind, Problem
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.report import Severity
@@ -148,10 +148,10 @@ def test_bull_defect_is_not_blamed_without_a_known_release():
     assert not re.search(r"(?i)bug|upgrade|\d\.\d+\.\d", finding.why + finding.do)
 
 
-@pytest.mark.parametrize("defect", releases.OF_BULLMQ, ids=lambda defect: defect.reference)
+@pytest.mark.parametrize("defect", bullmq_versions.OF_BULLMQ, ids=lambda defect: defect.reference)
 def test_the_advised_release_has_no_defect_with_that_symptom(defect):
-    assert defect in releases.with_symptom(".".join(map(str, defect.first)), defect.symptom)
-    assert releases.with_symptom(defect.better, defect.symptom) == ()
+    assert defect in bullmq_versions.with_symptom(".".join(map(str, defect.first)), defect.symptom)
+    assert bullmq_versions.with_symptom(defect.better, defect.symptom) == ()
 
 
 def loaded(cpu, slow=(), **calls):

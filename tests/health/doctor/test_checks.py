@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import NOT_SAMPLED
-from sturdis.health.doctor.judge.server import RunningServer
+from sturdis.health.doctor.rules.server import RunningServer
 from sturdis.model.facts import NOT_TRIED, KeySample, NotVisible, ServerFacts
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec

@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.access.local.survey import find_server
+from sturdis.access.local.folder_scan import find_server
 from sturdis.drill.events import Done
 from sturdis.drill.load.plan import JobKind
 from sturdis.drill.local.shim import Shim
 from sturdis.health.doctor import run
-from sturdis.health.doctor.judge.data import DataFiles
 from sturdis.health.doctor.observe import files as observe_files
+from sturdis.health.doctor.rules.data import DataFiles
 from sturdis.model.address import Address
-from sturdis.model.aof.forms import FolderServer
+from sturdis.model.aof.legacy_formats import FolderServer
 from tests import matrix
 from tests.support import faults
 from tests.support.examining import SETTINGS, add, advised_commands, examined, ids, told

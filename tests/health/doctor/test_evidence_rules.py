@@ -7,7 +7,7 @@ from sturdis.cli.doctor import diagnoses
 from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN, Diagnoses
 from sturdis.health.doctor.facts import Denial, Load, QueueSample, QueueSamples, SlowCommand
 from sturdis.health.doctor.history import Event, History, Job, Limits
-from sturdis.health.doctor.judge.outcomes import STALLED
+from sturdis.health.doctor.rules.outcomes import STALLED
 from sturdis.model.bullmq.queues import Queue
 from tests.support import healthy_facts as healthy
 from tests.support.live_facts import (

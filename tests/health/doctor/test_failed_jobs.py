@@ -7,9 +7,9 @@ import uuid
 import pytest
 from msgspec.structs import replace
 
-from sturdis.health.doctor import twins
+from sturdis.health.doctor import duplicate_jobs
 from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN
-from sturdis.health.doctor.twins import Add
+from sturdis.health.doctor.duplicate_jobs import Add
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.examining import SETTINGS, advised_commands, examined, ids, told, type_commands
@@ -153,7 +153,7 @@ def test_timers_and_uniform_batches_are_not_duplicates(times, has_data, sets):
         Add(seconds=seconds, job=str(index), name="send", content=b"", has_data=has_data)
         for index, seconds in enumerate(times)
     ]
-    assert len(twins.among(adds).sets) == sets
+    assert len(duplicate_jobs.among(adds).sets) == sets
 
 
 def test_scheduled_jobs_and_other_delays_or_parents_are_not_duplicates():
@@ -165,5 +165,5 @@ def test_scheduled_jobs_and_other_delays_or_parents_are_not_duplicates():
         b"4": fields | {b"opts": b'{"repeat":{"every":5}}'},
         b"repeat:a:1000": fields,
     }
-    adds = filter(None, (twins.add_of(*entry) for entry in jobs.items()))
-    assert twins.among(adds) == twins.Twins(compared=3, sets=[])
+    adds = filter(None, (duplicate_jobs.add_of(*entry) for entry in jobs.items()))
+    assert duplicate_jobs.among(adds) == duplicate_jobs.Twins(compared=3, sets=[])

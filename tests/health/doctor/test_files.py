@@ -9,11 +9,11 @@ from sturdis.errors import TargetError
 from sturdis.health.doctor import run
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import NOT_SAMPLED
-from sturdis.health.doctor.judge import data, server
-from sturdis.health.doctor.judge.data import DataFiles, LoadRefusal
-from sturdis.health.doctor.judge.server import LoggedWriteFailures, RunningServer
-from sturdis.health.doctor.mend import heal
-from sturdis.health.doctor.mend.heal import RefusedWrites, WriteState
+from sturdis.health.doctor.fixes import heal
+from sturdis.health.doctor.fixes.heal import RefusedWrites, WriteState
+from sturdis.health.doctor.rules import data, server
+from sturdis.health.doctor.rules.data import DataFiles, LoadRefusal
+from sturdis.health.doctor.rules.server import LoggedWriteFailures, RunningServer
 from sturdis.model.aof.scan import Scan, Tail
 from sturdis.model.commands import PLAIN
 from sturdis.model.facts import NOT_TRIED, NotVisible

@@ -10,8 +10,8 @@ from sturdis.access.redis.client import Link
 from sturdis.drill import fault_options
 from sturdis.errors import TargetError
 from sturdis.health.doctor import run
-from sturdis.health.doctor.judge import server as doctor_server
-from sturdis.health.doctor.judge.server import LoggedWriteFailures
+from sturdis.health.doctor.rules import server as doctor_server
+from sturdis.health.doctor.rules.server import LoggedWriteFailures
 from tests.drill.rigs import faulty, figure
 from tests.support.examining import advised_commands
 from tests.support.running import SERVERS

@@ -13,8 +13,8 @@ from sturdis.drill.local import shim
 from sturdis.drill.local.shim import Shim
 from sturdis.errors import TargetError
 from sturdis.health.doctor import run
-from sturdis.health.doctor.mend import heal
-from sturdis.health.doctor.mend.heal import HealPlan, HealTarget
+from sturdis.health.doctor.fixes import heal
+from sturdis.health.doctor.fixes.heal import HealPlan, HealTarget
 from sturdis.model.address import Address
 from sturdis.model.commands import PLAIN
 from sturdis.model.replies import ErrorReply

@@ -7,9 +7,9 @@ import shutil
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.access.scratch import serving
+from sturdis.access.temp_server import serving
 from sturdis.health.doctor.diagnosis import Diagnoses
-from sturdis.health.doctor.mend import copies
+from sturdis.health.doctor.fixes import copies
 from sturdis.health.doctor.pod_members import PodMember, with_members
 from sturdis.model.aof.election import Holding
 from sturdis.model.commands import Commands

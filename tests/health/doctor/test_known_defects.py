@@ -3,7 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.model import servers
-from sturdis.model.bullmq import releases
+from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.spec import IMAGES
 
 pytestmark = pytest.mark.pure
@@ -85,11 +85,11 @@ def test_defect_applies_from_first_release_until_fixed(product, version):
     ],
 )
 def test_recognises_bullmq_releases_that_stall_workers(release, reference):
-    defects = releases.defects(release)
+    defects = bullmq_versions.defects(release)
     assert [defect.reference for defect in defects] == [reference] * bool(reference)
-    assert not any(releases.defects(defect.better) for defect in defects)
+    assert not any(bullmq_versions.defects(defect.better) for defect in defects)
     if reference == "bullmq#4378":
-        assert releases.defects(release, by_sentinels=False) == ()
+        assert bullmq_versions.defects(release, by_sentinels=False) == ()
 
 
 def test_every_row_has_advice_and_a_source():

@@ -11,7 +11,7 @@ from sturdis.cli.doctor import diagnoses
 from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import Failures, Latency, QueueSamples, ServerActivity, Standstill
 from sturdis.health.doctor.history import Event, History
-from sturdis.health.doctor.judge import memory
+from sturdis.health.doctor.rules import memory
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.facts import Unseen
 from sturdis.model.report import Severity

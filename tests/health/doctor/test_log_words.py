@@ -2,15 +2,15 @@
 
 import pytest
 
-from sturdis.access.kubernetes import troubles
+from sturdis.access.kubernetes import pod_problems
 
 pytestmark = pytest.mark.pure
 
 
-@pytest.mark.parametrize("words", [pattern for pattern, _meaning in troubles.KNOWN_LINES])
+@pytest.mark.parametrize("words", [pattern for pattern, _meaning in pod_problems.KNOWN_LINES])
 def test_known_log_lines_get_advice(words):
     sample = _sample(words)
-    meaning = troubles.log_meaning(f"1:M * Server initialized\n{sample}\n")
+    meaning = pod_problems.log_meaning(f"1:M * Server initialized\n{sample}\n")
     assert meaning is not None
     assert meaning.do
 
@@ -21,4 +21,4 @@ def _sample(pattern: str) -> str:
 
 
 def test_unknown_log_lines_are_quoted_without_a_guess():
-    assert troubles.log_meaning("all is well\n") is None
+    assert pod_problems.log_meaning("all is well\n") is None

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from sturdis.errors import ClusterError
 from sturdis.health.doctor.history import Event, History
-from sturdis.health.doctor.judge import nodes
-from sturdis.health.doctor.judge.nodes import NamedNode
 from sturdis.health.doctor.observe import reachability
+from sturdis.health.doctor.rules import nodes
+from sturdis.health.doctor.rules.nodes import NamedNode
 from sturdis.model.facts import PingFromPod, Unseen
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.facts import Failures, KeyCheck, Standstill
 from sturdis.health.doctor.history import Event, History, Job, Limits
-from sturdis.health.doctor.judge import advice, integrity
+from sturdis.health.doctor.rules import advice, integrity
 from sturdis.model.bullmq.problems import Kind, Problem
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.bullmq.signature import signature_id

@@ -20,7 +20,7 @@ from sturdis.health.doctor.diagnosis import (
 )
 from sturdis.health.doctor.facts import Failures, QueueSamples, Standstill
 from sturdis.health.doctor.history import Event, History, Job
-from sturdis.health.doctor.judge.advice import likely, possible
+from sturdis.health.doctor.rules.advice import likely, possible
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.facts import Unseen

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from sturdis.access.kubernetes.api import connect
-from sturdis.access.kubernetes.troubles import troubles
+from sturdis.access.kubernetes.pod_problems import troubles
 from sturdis.access.kubernetes.watch import DeploymentWatch
 from sturdis.health.doctor import run
 from sturdis.model.render import archive

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.facts import Departure, Standstill
 from sturdis.health.doctor.history import Event, History
-from sturdis.health.doctor.judge import crashes, timeline
+from sturdis.health.doctor.rules import crashes, timeline
 from tests.support.examining import SETTINGS, examined
 from tests.support.live_facts import CALM, IDLE, WORKER, queue, sight
 from tests.support.queue_samples import add_queue

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.health.doctor.facts import DiskSample, ServerActivity
-from sturdis.health.doctor.judge import server
+from sturdis.health.doctor.rules import server
 from sturdis.model.commands import PLAIN
 from tests.support import healthy_facts as healthy
 from tests.support.examining import advised_commands

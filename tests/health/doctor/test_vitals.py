@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import Load, Standstill
 from sturdis.health.doctor.history import Event, History, Job
-from sturdis.health.doctor.judge import vitals
-from sturdis.health.doctor.judge.outcomes import STALLED
 from sturdis.health.doctor.logs import findings, merging
 from sturdis.health.doctor.logs.scan import scan
+from sturdis.health.doctor.rules import vitals
+from sturdis.health.doctor.rules.outcomes import STALLED
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.spec import Spec
 from tests.support.examining import SETTINGS, examined

@@ -2,8 +2,8 @@
 
 import pytest
 
-from sturdis.health.probe import judge
-from sturdis.health.probe.judge import Sample, State
+from sturdis.health.probe import evaluation
+from sturdis.health.probe.evaluation import Sample, State
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 
 pytestmark = pytest.mark.pure
@@ -17,17 +17,17 @@ def waiting(next_job: str = "7", release: str = "") -> Sample:
 
 
 def test_moving_queue_is_healthy():
-    assert judge.reason(waiting(), waiting()) == ""
-    assert judge.reason(waiting(), waiting("8")) == "jobs are being processed, 2 waiting"
+    assert evaluation.reason(waiting(), waiting()) == ""
+    assert evaluation.reason(waiting(), waiting("8")) == "jobs are being processed, 2 waiting"
 
 
 def test_prioritized_and_overdue_jobs_count_as_waiting():
     for queue in (QueueSnapshot(MAILS, {"prioritized": 1}), QueueSnapshot(MAILS, due=1)):
-        assert judge.reason(Sample(queue), Sample(queue)) == ""
+        assert evaluation.reason(Sample(queue), Sample(queue)) == ""
 
 
 def test_no_worker_restart_while_the_server_refuses_writes():
-    verdict = judge.conclude("bull:mails", waiting(), {"OOM": 9}, 30)
+    verdict = evaluation.conclude("bull:mails", waiting(), {"OOM": 9}, 30)
     assert verdict.state is State.UNKNOWN
     assert "rejecting writes (OOM)" in verdict.why
 
@@ -41,6 +41,6 @@ def test_no_worker_restart_while_the_server_refuses_writes():
     ],
 )
 def test_a_release_that_is_known_to_hang_is_named(release, advice):
-    verdict = judge.conclude("bull:mails", waiting(release=release), {}, 30)
+    verdict = evaluation.conclude("bull:mails", waiting(release=release), {}, 30)
     assert verdict.state is State.STUCK
     assert verdict.why == f"2 jobs are waiting, and no job was picked up in 30s. {advice}"

@@ -13,7 +13,7 @@ from bullmq import Queue, Worker
 from sturdis.access.local import ports
 from sturdis.drill.load.python_bullmq import connect_bullmq
 from sturdis.health.probe import run
-from sturdis.health.probe.judge import State
+from sturdis.health.probe.evaluation import State
 from sturdis.model.address import Address
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, Server, start_server

@@ -8,7 +8,7 @@ from bullmq import Queue, Worker
 
 from sturdis.access.local import binaries
 from sturdis.drill.load.python_bullmq import connect_bullmq
-from sturdis.health.probe.judge import State
+from sturdis.health.probe.evaluation import State
 from sturdis.health.probe.run import probe
 from sturdis.health.verify.own_keys import PREFIX
 from sturdis.model.address import Address

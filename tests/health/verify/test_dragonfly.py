@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.server import at_address
 from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
 from sturdis.model import address

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from sturdis.health.advise import room, tuning
+from sturdis.health.advise import resource_headroom, tuning
 from sturdis.health.advise.workload import Sample, between
 from sturdis.health.verify import checks
 from sturdis.model import replies
@@ -74,7 +74,9 @@ def test_parses_process_cpu_time_with_unpadded_microseconds():
 def test_two_thread_headroom_is_given_only_when_unambiguous(cores, times):
     load = load_of(seconds=10, used_cpu_user=f"{10 + round(10 * cores)}.0")
     (headroom,) = (
-        resource for resource in room.rooms(facts(), load, 60) if resource.name == "processor"
+        resource
+        for resource in resource_headroom.rooms(facts(), load, 60)
+        if resource.name == "processor"
     )
     assert headroom.times == pytest.approx(times)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.access.local import running as local_running
+from sturdis.access.local import server_registry as local_running
 from sturdis.access.metrics import http
 from sturdis.access.metrics.samples import Sample
 from sturdis.access.metrics.server import UP

@@ -9,10 +9,10 @@ from sturdis.health.doctor.facts import (
     Standstill,
 )
 from sturdis.health.doctor.history import History
-from sturdis.health.watch.judge import rules, tracking
+from sturdis.health.watch.alerting import rules, tracking
 from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.stats.event_counts import Tally
 from sturdis.health.watch.stats.record import Record
-from sturdis.health.watch.stats.tally import Tally
 from sturdis.model import formats
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.coverage import Coverage

@@ -6,8 +6,8 @@ from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import History
 from sturdis.health.watch.activity import AffectedJobs, JobFigures, QueueActivity
-from sturdis.health.watch.judge.resolution import DROPPED, FAILED_LEFT, REMOVED
-from sturdis.health.watch.judge.tracking import advance
+from sturdis.health.watch.alerting.resolution import DROPPED, FAILED_LEFT, REMOVED
+from sturdis.health.watch.alerting.tracking import advance
 from sturdis.health.watch.rounds import Round
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.queues import Queue

@@ -8,7 +8,7 @@ from urllib.request import OpenerDirector
 import pytest
 
 from sturdis.access.bullmq import lists, queues
-from sturdis.access.bullmq.glance import KEPT_IN_USE, Glances
+from sturdis.access.bullmq.snapshot_reader import KEPT_IN_USE, Glances
 from sturdis.access.redis.client import Link
 from sturdis.health.watch.rounds import LONG_LIST
 from sturdis.health.watch.run import Settings, Watcher

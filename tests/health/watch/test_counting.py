@@ -9,7 +9,7 @@ import pytest
 
 from sturdis.access.local import binaries
 from sturdis.access.redis.client import Link
-from sturdis.health.watch.judge.counters import CALM_ROUNDS
+from sturdis.health.watch.alerting.counters import CALM_ROUNDS
 from sturdis.health.watch.run import Settings, Watcher
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest

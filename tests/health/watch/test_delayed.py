@@ -2,7 +2,7 @@
 
 import pytest
 
-from sturdis.health.watch.judge.delayed import PILING_UP
+from sturdis.health.watch.alerting.delayed import PILING_UP
 from tests.health.watch.story import DAY, HOUR, Story
 
 pytestmark = pytest.mark.pure

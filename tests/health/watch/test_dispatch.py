@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
-from sturdis.health.watch.judge.tracking import advance
+from sturdis.health.watch.alerting.tracking import advance
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.notify import silence
 from sturdis.health.watch.notify.delivery import Destination

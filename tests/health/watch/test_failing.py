@@ -6,8 +6,8 @@ from itertools import cycle
 import pytest
 from msgspec.structs import replace
 
-from sturdis.health.watch.judge.resolution import FAILED_LEFT, IN_BACKOFF
-from sturdis.health.watch.stats.tally import SPARE_JOBS
+from sturdis.health.watch.alerting.resolution import FAILED_LEFT, IN_BACKOFF
+from sturdis.health.watch.stats.event_counts import SPARE_JOBS
 from sturdis.model.bullmq.events import Event
 from tests.health.watch.story import DAY, HOUR, START, Story
 

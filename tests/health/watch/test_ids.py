@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from sturdis.health.watch.judge.ids import misspelled_ids, misspelled_queues
+from sturdis.health.watch.alerting.ids import misspelled_ids, misspelled_queues
 from sturdis.model.bullmq.queues import Queue
 from tests.tiers import ROOT
 

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.catalog import CATALOG
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.health.doctor.judge.advice import likely, possible
+from sturdis.health.doctor.rules.advice import likely, possible
 from sturdis.health.watch import advice
-from sturdis.health.watch.judge import recovery
+from sturdis.health.watch.alerting import recovery
 from sturdis.health.watch.notices import DOUBTFUL_ENDS, Notice
 from sturdis.health.watch.notify import incidents
 from sturdis.health.watch.notify.markup import markdown

@@ -13,10 +13,10 @@ import pytest
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.access.metrics import server as of_server
 from sturdis.access.metrics.samples import QUEUE_METRICS
-from sturdis.access.reach.server import at_address
 from sturdis.data.archive.exports.run import Exported, Exporter, Lost
 from sturdis.data.archive.layout import Proof
 from sturdis.data.archive.stores.opening import open_store

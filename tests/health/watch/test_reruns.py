@@ -8,7 +8,7 @@ import pytest
 from sturdis.access.bullmq.reader import Job
 from sturdis.cli.shared.durations import unix_time
 from sturdis.health.doctor import history
-from sturdis.health.watch.judge.reruns import ONLY_IF_UNINTENDED
+from sturdis.health.watch.alerting.reruns import ONLY_IF_UNINTENDED
 from sturdis.model.bullmq.signature import signature_id
 from sturdis.queues.find import Search
 from tests.health.watch.story import MINUTE, START, Story

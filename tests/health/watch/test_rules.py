@@ -2,7 +2,7 @@
 
 import pytest
 
-from sturdis.health.watch.stats.tally import MAX_NAMES, Record
+from sturdis.health.watch.stats.event_counts import MAX_NAMES, Record
 from sturdis.model import formats
 from tests.health.watch.story import DAY, HOUR, Story
 

@@ -4,8 +4,8 @@ import pytest
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.watch.judge import visibility
-from sturdis.health.watch.judge.tracking import advance
+from sturdis.health.watch.alerting import visibility
+from sturdis.health.watch.alerting.tracking import advance
 from sturdis.health.watch.rounds import Round
 from sturdis.model.commands import PLAIN
 from sturdis.model.facts import Unseen

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import Client, KeyCheck, QueueSample, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import Event, History
-from sturdis.health.doctor.judge.integrity import with_causes
-from sturdis.health.watch.judge import events
-from sturdis.health.watch.judge.tracking import advance
+from sturdis.health.doctor.rules.integrity import with_causes
+from sturdis.health.watch.alerting import events
+from sturdis.health.watch.alerting.tracking import advance
 from sturdis.health.watch.rounds import Round
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.problems import Kind, Problem

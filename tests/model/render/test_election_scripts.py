@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from sturdis.access.local import binaries, holdings, kept
+from sturdis.access.local import binaries, presync_backups, replication_position
 from sturdis.model.aof import election, guard
 from sturdis.model.aof.stamp import Stamp
 from sturdis.model.render import objects, pod_scripts
@@ -126,7 +126,7 @@ def test_script_and_python_read_the_same_position(sh, tmp_path):
     write = len("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\na\0b\r\n")
 
     def position():
-        own, (line,) = holdings.read(data), sh('holding_in "$parts"')
+        own, (line,) = replication_position.read(data), sh('holding_in "$parts"')
         for holding in (own, election.parse_holding(line)):
             yield holding.state, *holding.position, holding.is_exact
 
@@ -138,7 +138,7 @@ def test_script_and_python_read_the_same_position(sh, tmp_path):
         up.cli("function", "load", stamp.code)
         up.cli("eval", "for i = 1, 2 do redis.call('SET', 'k', ARGV[1]) end", "0", "a\0b")
         assert set(position()) == {("whole", stamp.term, 41, 2 * write, True)}
-        assert holdings.read(data).stamp == stamp
+        assert replication_position.read(data).stamp == stamp
         up.cli("bgrewriteaof")
         wait_until(lambda: up.info("persistence")["aof_rewrite_in_progress"] == "0", "the rewrite")
         up.cli("set", "k", "a\0b")
@@ -157,8 +157,11 @@ def test_removes_least_valuable_copy_over_the_limit(sh, tmp_path, by):
         if by == "script":
             messages += [line for line in sh('keep "$parts"') if "removed" in line]
         else:
-            messages += kept.keep(parts.parent, election.Holding("damaged", stamp))[1]
-    left = {(copy / kept.POSITION).read_text() for copy in kept.copies(parts.parent)}
+            messages += presync_backups.keep(parts.parent, election.Holding("damaged", stamp))[1]
+    left = {
+        (copy / presync_backups.POSITION).read_text()
+        for copy in presync_backups.copies(parts.parent)
+    }
     assert left == {"20 30 0\n", "30 20 0\n", "49 1 0\n"}
     assert len(messages) == 1
 
@@ -169,7 +172,7 @@ def test_copy_kept_by_a_pod_opens_without_a_named_server(sh, tmp_path):
     with running("--data", str(data)) as up:
         up.cli("set", "job", "kept")
     sh('keep "$parts"')
-    (copy,) = kept.copies(data)
+    (copy,) = presync_backups.copies(data)
     with running("--data", str(copy.rename(tmp_path / "fetched"))) as up:
         assert up.cli("get", "job").strip() == "kept"
 
@@ -181,5 +184,5 @@ def test_held_files_survive_replacement(sh, tmp_path):
     replaced = "if is_replaced; then echo yes; else echo no; fi"
     steps = ('printf " late" >> "$parts/a.1.incr.aof"', replaced, 'rm "$parts"/*', replaced)
     assert sh("hold", *steps, 'keep "$held_parts"')[:2] == ["no", "yes"]
-    (copy,) = kept.copies(parts.parent)
+    (copy,) = presync_backups.copies(parts.parent)
     assert (copy / guard.FOLDER / "a.1.incr.aof").read_text() == "early late"

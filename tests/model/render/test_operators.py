@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.access import scratch
+from sturdis.access import temp_server
 from sturdis.access.local import ports
 from sturdis.access.redis.client import Link
 from sturdis.model.render import operators
@@ -38,7 +38,7 @@ def test_extra_settings_take_precedence(tmp_path, program):
     conf.write_text(OWN.format(additional=additional))
     wrapper = wrapped(tmp_path / "server", f'exec {program} {conf} "$@"')
     (tmp_path / "data").mkdir()
-    with scratch.serving(wrapper, tmp_path / "data", ()) as (conn, _address):
+    with temp_server.serving(wrapper, tmp_path / "data", ()) as (conn, _address):
         config = {name: setting(conn, name) for name in ("save", "appendonly", "maxmemory-policy")}
         assert config == {"save": "", "appendonly": "yes", "maxmemory-policy": "noeviction"}
         assert int(setting(conn, "maxmemory")) == 644_245_094

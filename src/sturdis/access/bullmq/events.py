@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from sturdis.access.redis import budget, ranges
 from sturdis.access.redis.client import Connection, NoRoomError, ask, checked
-from sturdis.access.redis.room import MIN_BYTES
+from sturdis.access.redis.reply_limits import MIN_BYTES
 from sturdis.model.bullmq.events import Event, just_after, just_before, order, parse
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply, count, text

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sturdis.access.bullmq import queues
-from sturdis.access.bullmq.glance import Glances
 from sturdis.access.bullmq.queues import FoundNames, FoundQueues
+from sturdis.access.bullmq.snapshot_reader import Glances
 from sturdis.access.redis.client import KEYS_A_STEP, Link, ask, info
 from sturdis.access.redis.keyspace import selected
 from sturdis.model.bullmq import queues as bullmq

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from msgspec import json, structs
 
 from sturdis.access.bullmq import scripts
-from sturdis.access.bullmq.releases import BULL
+from sturdis.access.bullmq.version_detection import BULL
 from sturdis.access.redis.client import Link
 from sturdis.model import formats
 from sturdis.model.bullmq import dialects

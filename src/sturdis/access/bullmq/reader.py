@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from msgspec import Struct
 
 from sturdis.access.bullmq.export_format import SCORED
-from sturdis.access.redis import budget, ranges, room
+from sturdis.access.redis import budget, ranges, reply_limits
 from sturdis.access.redis.client import Link, NoRoomError, ask, checked
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.layout import RedisType
@@ -221,7 +221,7 @@ def _size_batches(
         page = ids[start : start + PAGE]
         commands: list[Command] = [(command_name, key_of(job), *names) for job in page]
         sizes, limits = budget.sizes(link, commands), budget.room(link)
-        for batch in room.batches(sizes, min(READ_BYTES, limits.batch)):
+        for batch in reply_limits.batches(sizes, min(READ_BYTES, limits.batch)):
             if sizes[batch.start] > limits.item:
                 raise NoRoomError(commands[batch.start])
             yield [*page[batch]]

@@ -13,7 +13,7 @@ import httpx2
 import msgspec
 
 from sturdis.access.kubernetes import errors, helm, owners
-from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.rbac import Right
 from sturdis.access.kubernetes.session import ANSWER_SECONDS, Session, path, root, selecting
 from sturdis.errors import ClusterError, UsageError, suppress_codes
 from sturdis.model.commands import PLAIN, Commands
@@ -21,7 +21,7 @@ from sturdis.model.manifests import SECRET, STATEFUL_SET, Kind, Manifest, Ref, r
 from sturdis.model.render import objects
 from sturdis.model.render.metadata import MANAGER
 from sturdis.model.render.redis_conf import APPLICATION
-from sturdis.model.spec import Spec, forms
+from sturdis.model.spec import Spec, value_types
 from sturdis.model.target import ClusterRequest
 
 WATCH_SECONDS = 30
@@ -334,7 +334,7 @@ def connect(
     objects.closed(spec)  # reject an invalid spec before the first request
     namespace = spec.namespace if request.namespace is None else request.namespace
     commands = replace(request.commands, namespace=namespace, spec_namespace=spec.namespace)
-    if not re.fullmatch(forms.DNS_LABEL, namespace):
+    if not re.fullmatch(value_types.DNS_LABEL, namespace):
         raise UsageError(
             "usage",
             f"{namespace!r} is not a valid namespace name",

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from sturdis.access.kubernetes import errors, streams
 from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.pod_problems import container_statuses
 from sturdis.access.kubernetes.streams import ProgramResult
-from sturdis.access.kubernetes.troubles import container_statuses
 from sturdis.errors import AccessError, ClusterError, suppress_codes
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Machine, NotVisible, PingFromPod, Unseen, commit_room, meminfo_sum

@@ -4,7 +4,12 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, container_statuses, latest
+from sturdis.access.kubernetes.pod_problems import (
+    DeploymentState,
+    Trouble,
+    container_statuses,
+    latest,
+)
 from sturdis.errors import ClusterError
 from sturdis.model.manifests import Manifest, is_ready
 from sturdis.text.units import shortened

@@ -11,13 +11,13 @@ from msgspec.structs import replace
 
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster, is_gone
-from sturdis.access.kubernetes.progress import Progress, TroubleTimer, serves
-from sturdis.access.kubernetes.troubles import (
+from sturdis.access.kubernetes.pod_problems import (
     DeploymentState,
     Trouble,
     container_statuses,
     is_restoring,
 )
+from sturdis.access.kubernetes.progress import Progress, TroubleTimer, serves
 from sturdis.errors import ClusterError
 from sturdis.model.manifests import CLAIM, EVENT, POD, STATEFUL_SET, Manifest, Ref
 from sturdis.model.render import archive, metadata

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from sturdis.access.local import data_folder, programs
+from sturdis.access.local import binary_records, data_folder
 from sturdis.access.local import files as local_files
 from sturdis.access.local.data_folder import AOF_FOLDER, CUT_FOLDER, DataFolder
-from sturdis.access.local.survey import read_head, survey
+from sturdis.access.local.folder_scan import read_head, survey
 from sturdis.errors import DataError
 from sturdis.model import servers
-from sturdis.model.aof import forms, guard, scan
+from sturdis.model.aof import guard, legacy_formats, scan
 from sturdis.model.aof.consistency import FileFacts
 from sturdis.model.aof.guard import CutTail, GuardResult
 from sturdis.model.aof.manifest import Manifest
@@ -52,7 +52,7 @@ def make_safe(folder: DataFolder, server: Server) -> GuardResult | None:
         cut = None
         if manifest is not None:
             _require_base(aof_folder, manifest, server)
-            if not folder.ephemeral and programs.recall(folder.path) is None:
+            if not folder.ephemeral and binary_records.recall(folder.path) is None:
                 _refuse_foreign_commands(aof_folder, manifest)
             cut = find_cut(aof_folder, manifest)
         saved_tail = "" if cut is None else str(_keep_and_cut(cut, folder.path / CUT_FOLDER))
@@ -100,7 +100,7 @@ def read_manifest(folder: Path, parts: Path) -> Manifest | None:
         guard.refuse_other_name(str(parts), names, advice)
         raise guard.missing_manifest(str(parts), names)
     if folder.is_dir():
-        forms.refuse_other_forms(survey(folder))
+        legacy_formats.refuse_other_forms(survey(folder))
     return None
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from sturdis.access.local import running
+from sturdis.access.local import server_registry
 from sturdis.errors import ArchiveError, TargetError
 from sturdis.model import formats
 
@@ -38,7 +38,7 @@ def remember(folder: Path, known: KnownArchive) -> None:
     """
     recall(folder)
     with contextlib.suppress(OSError):
-        path = running.record_path("archives", folder)
+        path = server_registry.record_path("archives", folder)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.write_bytes(msgspec.json.encode(known))
 
@@ -50,7 +50,7 @@ def recall(folder: Path) -> KnownArchive | None:
         FormatError: `format.newer`.
     """
     with contextlib.suppress(OSError, msgspec.MsgspecError):
-        path = running.record_path("archives", folder)
+        path = server_registry.record_path("archives", folder)
         content = path.read_bytes()
         formats.require_readable(str(path), content)
         return msgspec.json.decode(content, type=KnownArchive)
@@ -66,7 +66,7 @@ def of_running_up(target: str | None = None) -> str:
         ArchiveError: `archive.none`.
     """
     try:
-        local_server = running.resolve(target).running
+        local_server = server_registry.resolve(target).running
     except TargetError as error:
         if error.code != "target.none":
             raise
@@ -93,5 +93,5 @@ def keys_of_running_up(target: str | None = None) -> tuple[tuple[str, ...], tupl
     Raises:
         TargetError: `target.none` or `target.ambiguous`.
     """
-    local_server = running.resolve(target).running
+    local_server = server_registry.resolve(target).running
     return (local_server.key_files, local_server.recipients) if local_server else ((), ())

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from sturdis.access.local import programs
+from sturdis.access.local import binary_records
 from sturdis.errors import ServerError
 from sturdis.model import servers
 from sturdis.model.servers import Offer, OfferOrigin, Server, ServerRecord
@@ -142,7 +142,7 @@ def _requested_server(name: str) -> Server:
 
 def _recorded(record: ServerRecord, folder: Path | None, *, or_compatible: bool) -> Offer:
     """Find the binary last run on the directory, or another with the recorded version."""
-    binary = find_embedded() if record.embedded else folder and programs.recall(folder)
+    binary = find_embedded() if record.embedded else folder and binary_records.recall(folder)
     if binary and shutil.which(binary):
         return Offer(OfferOrigin.RECORDED, inspect(binary))
     writer = record.server

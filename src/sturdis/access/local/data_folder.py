@@ -20,12 +20,12 @@ from typing import BinaryIO
 import msgspec
 
 from sturdis.access import system
-from sturdis.access.local import files, rights
+from sturdis.access.local import files, root_privileges
+from sturdis.access.local.folder_scan import survey
 from sturdis.access.local.process import alive
-from sturdis.access.local.survey import survey
 from sturdis.errors import DataError
 from sturdis.model import formats
-from sturdis.model.aof import forms, guard
+from sturdis.model.aof import guard, legacy_formats
 from sturdis.model.commands import PLAIN, shell_command
 from sturdis.model.render import redis_conf
 from sturdis.model.servers import ServerRecord
@@ -212,7 +212,7 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
     with refusing(path):
         if not path.is_dir():
             path.mkdir(mode=0o700, parents=True)
-        if rights.is_exposed(path):
+        if root_privileges.is_exposed(path):
             raise _of_another(path, path.stat().st_uid)
         refuse_newer(path / RECORD, path / LOCK)
         if not (path / RECORD).exists():
@@ -229,7 +229,7 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
     try:
         # No server of ours holds the lock, but a foreign one may be running there.
         if not ephemeral:
-            forms.refuse_running(survey(path), _again(path))
+            legacy_formats.refuse_running(survey(path), _again(path))
     except DataError:
         folder.close()
         raise
@@ -392,7 +392,7 @@ def _require_nothing_else(path: Path) -> None:
     contents = survey(path)
     # If our own server holds the lock, `data.locked` is reported later.
     if not is_held(path / LOCK):
-        forms.refuse_running(contents, _again(path))
+        legacy_formats.refuse_running(contents, _again(path))
     names = {item.name for item in path.iterdir() if not is_of_the_system(item.name)}
     redis_files = {AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE, *guard.stale(names)}
     sturdis_files = {LOCK, UP_LOCK, CUT_FOLDER, guard.KEPT_FOLDER, UNFINISHED_RECORD, POSITION}
@@ -402,7 +402,7 @@ def _require_nothing_else(path: Path) -> None:
         raise _foreign(path, unexpected)
     aof_folder = path / AOF_FOLDER
     if not aof_folder.exists():  # Otherwise the AOF guard checks it.
-        forms.refuse_other_forms(contents)
+        legacy_formats.refuse_other_forms(contents)
 
 
 def is_of_the_system(name: str) -> bool:

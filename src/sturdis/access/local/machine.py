@@ -9,7 +9,7 @@ from pathlib import Path
 
 from sturdis.access import system
 from sturdis.access.local import server_conf
-from sturdis.access.local.survey import LISTENS, old_snapshot
+from sturdis.access.local.folder_scan import LISTENS, old_snapshot
 from sturdis.model import replies, servers
 from sturdis.model.aof.guard import FOLDER, SNAPSHOT
 from sturdis.model.facts import Machine, NotVisible, OldSnapshot, Unseen, commit_room, meminfo_sum

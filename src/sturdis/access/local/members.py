@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from sturdis.access.local import data_folder, kept
+from sturdis.access.local import data_folder, presync_backups
 from sturdis.errors import DataError
 from sturdis.model.aof import election
 from sturdis.model.aof.election import Holding
@@ -19,7 +19,7 @@ SENTINELS = tuple(f"sentinel-{number + 1}" for number in range(COUNT))
 
 def copies(group: Path) -> list[str]:
     """Return the backups that were made of any server's data before a resync."""
-    return [str(path) for name in SERVERS for path in kept.copies(group / name)]
+    return [str(path) for name in SERVERS for path in presync_backups.copies(group / name)]
 
 
 def stopped(group: Path) -> list[str]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
 from sturdis.access.redis import eviction, oversize
-from sturdis.access.redis.room import (
+from sturdis.access.redis.reply_limits import (
     LARGEST_ITEM,
     MAX_BYTES,
     MIN_BYTES,

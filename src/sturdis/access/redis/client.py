@@ -17,7 +17,7 @@ import hiredis
 
 from sturdis.access.redis import budget, eviction, sockets, tls
 from sturdis.access.redis.bounded import BoundedSocket, UnboundedReplyError
-from sturdis.access.redis.link_errors import (
+from sturdis.access.redis.connection_errors import (
     PROTECTED,
     TOO_MANY,
     connection_closed,

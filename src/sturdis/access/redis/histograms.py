@@ -6,7 +6,7 @@ maxmemory. So even a series of tiny reads can make a nearly full server evict jo
 
 from collections.abc import Mapping
 
-from sturdis.access.redis.room import has_expiring_keys
+from sturdis.access.redis.reply_limits import has_expiring_keys
 from sturdis.errors import TargetError
 from sturdis.model.replies import counted_memory, number
 from sturdis.model.target import ALLOW_EVICTION_VARIABLE, EvictionRisk

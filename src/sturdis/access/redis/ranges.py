@@ -11,7 +11,7 @@ from typing import NamedTuple
 from sturdis.access.redis import budget
 from sturdis.access.redis.bounded import LONGEST_REPLY
 from sturdis.access.redis.client import Connection, NoRoomError, ask
-from sturdis.access.redis.room import MAX_BYTES, MIN_BYTES
+from sturdis.access.redis.reply_limits import MAX_BYTES, MIN_BYTES
 from sturdis.model.replies import Command, ErrorReply, Reply
 
 SCRIPT = pkgutil.get_data("sturdis", "access/redis/ranges.lua") or b""

@@ -4,7 +4,7 @@ import socket
 
 from sturdis.access import system
 from sturdis.access.redis import tls
-from sturdis.access.redis.link_errors import CONNECT_SECONDS, unreachable
+from sturdis.access.redis.connection_errors import CONNECT_SECONDS, unreachable
 from sturdis.access.timing import TimedRequest
 from sturdis.model.address import Address
 from sturdis.text.logs import Logger

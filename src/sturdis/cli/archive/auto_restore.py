@@ -6,8 +6,8 @@ from functools import partial
 
 import msgspec
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.access.reach.server import at_address
 from sturdis.cli.shared.output import Output
 from sturdis.data.restore.auto import decision
 from sturdis.data.restore.auto import server as live

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import ports, signals
-from sturdis.access.reach.server import at_address
 from sturdis.cli.archive.notices import cost_text, cost_values, printing
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output

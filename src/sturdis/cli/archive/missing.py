@@ -96,8 +96,8 @@ def command(
     The exit code is 1 if jobs or schedulers are missing, or if `status` reports a loss.
     """
     from sturdis.access.bullmq.rules import Policy
+    from sturdis.access.connect.server import at_address
     from sturdis.access.local import signals
-    from sturdis.access.reach.server import at_address
     from sturdis.cli.restore.queues import wait_for_archiver
     from sturdis.data.archive.advice import Advice
     from sturdis.data.archive.kinds import open_backup

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.server import at_address
 from sturdis.cli.archive import encryption as archive_encryption
 from sturdis.cli.archive import loss_screen, status_screen
 from sturdis.cli.shared import progress, screen
@@ -124,7 +124,7 @@ def verify(output: Output, backup: Backup) -> int:
 
 def prove(output: Output, backup: Backup, target: TargetRequest, program: str | None) -> int:
     """Test-restore the latest point, print the result, and return the exit status."""
-    from sturdis.data.restore.proofs import of_backup
+    from sturdis.data.restore.backup_testing import of_backup
 
     result = of_backup(backup, target, program, show_copying)
     if result.differences:

@@ -16,7 +16,7 @@ from sturdis.model.bullmq.text import escaped
 from sturdis.text.units import counted, printable
 
 if TYPE_CHECKING:
-    from sturdis.health.doctor.mend.copies import Compared
+    from sturdis.health.doctor.fixes.copies import Compared
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 
@@ -35,9 +35,9 @@ def compare(
 ) -> int:
     """Run `--copies`, and return the exit status."""
     system.require_posix("comparing copies")
+    from sturdis.access.connect.server import reach
     from sturdis.access.local.temporary import temporary_folder
-    from sturdis.access.reach.server import reach
-    from sturdis.health.doctor.mend import copies
+    from sturdis.health.doctor.fixes import copies
 
     paths, results = copies.find(folder), []
     with reach(_without_dotenv(request), spec, reads_only=True) as server:

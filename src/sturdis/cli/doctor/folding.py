@@ -3,11 +3,11 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from sturdis.cli.doctor.answer import Answer
+from sturdis.cli.doctor.report_summary import Answer
 from sturdis.cli.shared import screen
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.judge.advice import steps
 from sturdis.health.doctor.problems import Fold, Problem
+from sturdis.health.doctor.rules.advice import steps
 from sturdis.model.precautions import BRING_BACK, RESTORE_FIRST, SAVE
 from sturdis.text.pasteable import COMMAND_INDENT, advice_steps, as_text
 from sturdis.text.units import capitalized, counted, listed

@@ -10,7 +10,7 @@ from sturdis.cli.shared.progress import WaitingLine
 from sturdis.errors import OK, UsageError
 
 if TYPE_CHECKING:
-    from sturdis.health.doctor.judge.nodes import NodeOffPlan
+    from sturdis.health.doctor.rules.nodes import NodeOffPlan
     from sturdis.health.doctor.run import MovedPod
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest

@@ -10,7 +10,7 @@ import click
 from sturdis.cli.doctor import copies as doctor_copies
 from sturdis.cli.doctor import kubernetes as doctor_kubernetes
 from sturdis.cli.doctor import logs as doctor_logs
-from sturdis.cli.doctor import mend as doctor_mend
+from sturdis.cli.doctor import server_fixes as doctor_mend
 from sturdis.cli.shared.expect import expect_option, stated, warn_of_misspelled
 from sturdis.cli.shared.ignore import ignore_option, warn_of_unused, with_spec
 from sturdis.cli.shared.options import (

@@ -7,7 +7,7 @@ whole timeline.
 from collections.abc import Iterable, Iterator
 
 from sturdis.cli.doctor import folding
-from sturdis.cli.doctor.answer import Answer
+from sturdis.cli.doctor.report_summary import Answer
 from sturdis.cli.shared import screen
 from sturdis.health.doctor import problems
 from sturdis.health.doctor.diagnosis import OTHER_ERRORS, UNKNOWN_ERRORS, Diagnoses, Moment, ids_of

@@ -42,7 +42,7 @@ def board(
     Runs bull-board on this machine until you press Ctrl-C. The dashboard is read-only unless you
     pass --write. Anyone who has its URL can see all jobs.
     """
-    from sturdis.access.reach import failover
+    from sturdis.access.connect import failover
     from sturdis.queues import board as serving
 
     command = serving.command(modules)

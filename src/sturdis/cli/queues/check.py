@@ -136,7 +136,7 @@ def cure_line(cure: "Cure", commands: "Commands", db: int | None = None) -> str:
 
 
 def _command(fix: "Cure", commands: "Commands", db: int | None) -> str:
-    from sturdis.health.doctor.judge.advice import in_database
+    from sturdis.health.doctor.rules.advice import in_database
 
     # `check` and `repair` search all databases. Other commands must specify the queue's database,
     # or they would act on a queue of the same name in the target's database.

@@ -10,9 +10,9 @@ from sturdis.access.bullmq.failed import MAX_JOBS
 from sturdis.access.redis.client import Link, RefusedError
 from sturdis.cli.shared import screen
 from sturdis.health.doctor.facts import QueueSample, QueueSamples
-from sturdis.health.doctor.judge.vitals import of_queue
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.health.doctor.observe.outcomes import with_vitals
+from sturdis.health.doctor.rules.vitals import of_queue
 from sturdis.model.bullmq.failures import FailureGroup, left_out, not_read
 from sturdis.model.bullmq.problems import queue_argument
 from sturdis.model.commands import PLAIN, Commands

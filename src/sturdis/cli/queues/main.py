@@ -32,7 +32,7 @@ from sturdis.cli.shared.terminal import encode, is_terminal
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sturdis.access.reach.reached import Reached
+    from sturdis.access.connect.connected_server import Reached
     from sturdis.queues.run import Table
     from sturdis.queues.table import Row
 

@@ -24,7 +24,7 @@ from sturdis.cli.shared.targets import announce
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from sturdis.access.reach.reached import Reached
+    from sturdis.access.connect.connected_server import Reached
     from sturdis.access.redis.client import Link
     from sturdis.model.commands import Commands
     from sturdis.model.spec import Spec
@@ -81,7 +81,7 @@ class Place:
         Raises:
             SturdisError: The options do not go together, or the server cannot be reached.
         """
-        from sturdis.access.reach.server import reach
+        from sturdis.access.connect.server import reach
 
         request, spec = self.resolve_target_and_spec(output, target, *verb)
         with reach(request, spec, reads_only=reads_only) as server:

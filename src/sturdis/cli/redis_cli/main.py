@@ -11,7 +11,7 @@ import click
 
 from sturdis import errors
 from sturdis.cli.queues.options import Place, place_options
-from sturdis.cli.redis_cli.words import RedisCliCommand, named_target
+from sturdis.cli.redis_cli.arg_parsing import RedisCliCommand, named_target
 from sturdis.cli.shared.options import ClusterOptions, json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import announce
@@ -21,7 +21,7 @@ from sturdis.errors import TargetError, UsageError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sturdis.access.reach.reached import Reached
+    from sturdis.access.connect.connected_server import Reached
     from sturdis.access.redis.client import Link
     from sturdis.model.replies import Reply
     from sturdis.model.spec import Spec
@@ -108,7 +108,7 @@ def _send(
     args: "Sequence[str]",
 ) -> int:
     """Send a command, print its reply and return the exit code."""
-    from sturdis.access.reach.command import receiver
+    from sturdis.access.connect.command import receiver
 
     try:
         with (
@@ -150,7 +150,7 @@ def _prompt(
     output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", db: int | None
 ) -> int:
     """Run an interactive prompt that sends each line to the server."""
-    from sturdis.access.reach.command import OF_A_SENTINEL, receiver
+    from sturdis.access.connect.command import OF_A_SENTINEL, receiver
     from sturdis.cli.redis_cli import prompt
 
     with ExitStack() as stack:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 import click
 
 from sturdis.access import system
-from sturdis.access.local import running
+from sturdis.access.local import server_registry
 from sturdis.access.redis.client import Link
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SturdisError, UsageError
@@ -134,7 +134,7 @@ def _history() -> Iterator[Callable[[str], None]]:
     readline.set_auto_history(False)
     path = None
     with contextlib.suppress(OSError):
-        path = running.state_folder() / "cli_history"
+        path = server_registry.state_folder() / "cli_history"
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.close(os.open(path, os.O_CREAT | os.O_RDONLY | system.NO_FOLLOW, 0o600))
         readline.read_history_file(path)

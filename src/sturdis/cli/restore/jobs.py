@@ -15,7 +15,7 @@ from sturdis.access.bullmq.restore.run import Restored
 from sturdis.access.bullmq.restore.targets import Options
 from sturdis.access.bullmq.restore_file import Saved, read
 from sturdis.access.bullmq.rules import INTERRUPTED
-from sturdis.access.reach.reached import Reached
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.redis.client import Link
 from sturdis.cli.queues.changes import logged
 from sturdis.cli.restore.counts import WAS_ACTIVE, Counts
@@ -24,7 +24,7 @@ from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.output import Output
 from sturdis.data.restore.queues.outcomes import Outcome
 from sturdis.errors import CHECK_FAILED, OK
-from sturdis.health.doctor.judge.advice import queue_task
+from sturdis.health.doctor.rules.advice import queue_task
 from sturdis.model.bullmq.queues import Queue, queue_values
 from sturdis.model.bullmq.text import escaped
 from sturdis.model.commands import PLAIN, Commands, literally

@@ -11,7 +11,7 @@ from click.core import ParameterSource
 
 from sturdis.access.local import clock
 from sturdis.cli.restore import replace as restore_replace
-from sturdis.cli.restore.typed import Typed
+from sturdis.cli.restore.restore_options import Typed
 from sturdis.cli.shared import in_cluster, screen
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.options import (
@@ -282,7 +282,7 @@ def _destination(opts: Typed) -> "Destination | SturdisError":
 
 def _listing(output: Output, opts: Typed, original_error: SturdisError | None) -> "Listing":
     """Find the losses, falling back to the original error if they cannot be listed."""
-    from sturdis.access.reach.server import at_address
+    from sturdis.access.connect.server import at_address
     from sturdis.cli.restore.losses import Listing
     from sturdis.data.archive.advice import Advice
     from sturdis.data.archive.kinds import open_backup

@@ -13,9 +13,9 @@ from sturdis.access.bullmq import restore_file as export_reader
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.restore.plan import Plan
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import signals
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.client import Link
 from sturdis.cli.archive import loss_screen
 from sturdis.cli.restore import jobs as restore_jobs

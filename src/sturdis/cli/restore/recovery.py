@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.rules import Policy
-from sturdis.access.reach.reached import Reached
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.server import at_address
 from sturdis.cli.archive import loss_screen
 from sturdis.cli.restore import point, queues
 from sturdis.cli.restore.jobs import Done
 from sturdis.cli.restore.losses import Listing
-from sturdis.cli.restore.typed import Typed
+from sturdis.cli.restore.restore_options import Typed
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import CancelledError, Output
 from sturdis.cli.shared.progress import show_copying, spinner

@@ -112,7 +112,7 @@ def _run(
 
 
 def _save_new_ids(output: Output, task: "Task") -> None:
-    from sturdis.access.local.running import state_folder
+    from sturdis.access.local.server_registry import state_folder
 
     try:
         with _no_input() as stdin:
@@ -127,7 +127,7 @@ def _save_new_ids(output: Output, task: "Task") -> None:
 
 def with_local_paths(text: str) -> str:
     """Replace in-pod `new-ids` file paths with the paths of the local copies."""
-    from sturdis.access.local.running import state_folder
+    from sturdis.access.local.server_registry import state_folder
     from sturdis.model.render.task_pod import NEW_IDS
 
     if NEW_IDS in text:

@@ -13,7 +13,7 @@ from sturdis.model import address as addresses
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.access.reach.reached import Reached
+    from sturdis.access.connect.connected_server import Reached
 
 OPTION = "--target"
 

@@ -4,7 +4,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from sturdis.access.local import running
+from sturdis.access.local import server_registry
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SturdisError
 from sturdis.model import target as targets
@@ -15,7 +15,7 @@ from sturdis.model.target import ClusterRequest, RunningUp, TargetRequest
 def announce(output: Output, request: TargetRequest | ClusterRequest) -> None:
     """Explain why REDIS_URL is ignored, as a note for an explicit target or else a warning."""
     is_explicit = isinstance(request, ClusterRequest) or request.address is not None
-    if text := explain(request, os.environ, () if is_explicit else running.find()):
+    if text := explain(request, os.environ, () if is_explicit else server_registry.find()):
         output.info(f"Note: {text}") if is_explicit else output.warning(text)
 
 

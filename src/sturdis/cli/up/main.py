@@ -294,7 +294,7 @@ def _restore_if_empty(output: Output, request: "UpRequest") -> None:
     if request.archive is None:
         return
     from sturdis.data.archive.layout import shown_time
-    from sturdis.data.restore.heal import heal, heal_group
+    from sturdis.data.restore.startup_restore import heal, heal_group
     from sturdis.deploy.up.deployment import folder_of
 
     restore = heal_group if request.spec.topology == "sentinel" else heal

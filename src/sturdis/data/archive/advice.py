@@ -8,7 +8,7 @@ from sturdis.model.commands import PLAIN, Commands
 from sturdis.text.invocation import pod_namespace
 
 if TYPE_CHECKING:
-    from sturdis.access.reach.reached import Reached
+    from sturdis.access.connect.connected_server import Reached
 
 
 class Advice(Struct, frozen=True):

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from sturdis.access.reach.reached import Reached
+from sturdis.access.connect.connected_server import Reached
 from sturdis.data.archive import blocked, restores
 from sturdis.data.archive.interface import Status
 from sturdis.data.archive.stores.store import Store

@@ -9,7 +9,7 @@ from itertools import islice
 
 from msgspec import Struct
 
-from sturdis.access.reach.reached import Reached
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link, ask
 from sturdis.access.redis.masters import Masters

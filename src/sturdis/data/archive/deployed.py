@@ -14,7 +14,7 @@ from sturdis.data.archive.interface import Loss, Status
 from sturdis.data.archive.layout import Proof, shown_time
 from sturdis.data.archive.losses import alternatives, restore_command
 from sturdis.data.archive.stream.backup import as_loss
-from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
 from sturdis.model.commands import PLAIN
 from sturdis.model.facts import Unseen
 from sturdis.model.manifests import POD, Manifest, Ref

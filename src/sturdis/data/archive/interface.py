@@ -11,7 +11,7 @@ from typing import Literal, Protocol
 
 from msgspec import Struct
 
-from sturdis.access.reach.reached import Reached
+from sturdis.access.connect.connected_server import Reached
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.faults import Fault
 from sturdis.data.archive.layout import Proof

@@ -12,8 +12,8 @@ from sturdis.data.archive.layout import Chain, Segment
 from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss import accident_index, deletions
-from sturdis.data.archive.stream.loss.accident_index import Index
+from sturdis.data.archive.stream.loss import deletion_index, deletions
+from sturdis.data.archive.stream.loss.deletion_index import Index
 from sturdis.data.archive.stream.loss.deletions import ACCIDENTS, FLUSHES, Detector, Event
 from sturdis.data.archive.stream.parsing import StreamCommand, commands, units
 from sturdis.errors import ArchiveError
@@ -68,12 +68,12 @@ def find_events(
 
     Writes before the offset `start` are ignored. The jobs of deleted states are not counted.
     """
-    traces = accident_index.scan(found, Detector(bases), flushes_only={*kinds} <= {*FLUSHES})
+    traces = deletion_index.scan(found, Detector(bases), flushes_only={*kinds} <= {*FLUSHES})
     events = deletions.grouped(trace for trace in traces if trace.offset >= start)
     return (event for event in events if event.kind in kinds)
 
 
-def _accidents_of(index: Index, chain: Chain, read: accident_index.Read) -> Iterator[Event]:
+def _accidents_of(index: Index, chain: Chain, read: deletion_index.Read) -> Iterator[Event]:
     traces = index.add_job_counts(chain, index.iter_traces(chain, read), ACCIDENTS)
     return (event for event in deletions.grouped(traces) if event.kind in ACCIDENTS)
 

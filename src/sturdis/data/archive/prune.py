@@ -12,8 +12,8 @@ from sturdis.data.archive.stores.key_periods import UNREADABLE
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import retention
-from sturdis.data.archive.stream.loss import review, shrinkage
-from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.data.archive.stream.loss import loss_detection, review
+from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
 from sturdis.errors import suppress_codes
 
 DAY_MS = 86_400_000
@@ -72,8 +72,8 @@ def remove_expired(
     # Use one fresh listing throughout, so that only reviewed objects are removed.
     objects = store.objects()
     chains, sizes = segments.chains(store, objects), dict(objects)
-    reviewed = shrinkage.reviewed(store, sizes)
-    all_losses = shrinkage.listed(store, chains, reviewed)
+    reviewed = loss_detection.reviewed(store, sizes)
+    all_losses = loss_detection.listed(store, chains, reviewed)
     open_losses = [loss for loss in all_losses if loss.time_ms <= since]
     held_by = next(iter(open_losses), None)
     # Subtract 1 ms, because a snapshot with the same timestamp as a flush was taken after it.

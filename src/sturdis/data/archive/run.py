@@ -8,8 +8,8 @@ from threading import Event
 
 from msgspec import structs
 
-from sturdis.access.reach import failover
-from sturdis.access.reach.server import Reached, at_address
+from sturdis.access.connect import failover
+from sturdis.access.connect.server import Reached, at_address
 from sturdis.data.archive import lease, losses, segments
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.heartbeat import Beat, beating
@@ -29,8 +29,8 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import stale_snapshot
 from sturdis.data.archive.stream.inventory import ArchivedChain, Verified, list_chains, verify
 from sturdis.data.archive.stream.limits import with_limits
-from sturdis.data.archive.stream.loss import shrinkage
-from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.data.archive.stream.loss import loss_detection
+from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
 from sturdis.data.archive.stream.writer.archiver import EVERY, Archiver
 from sturdis.data.archive.stream.writer.maintenance import Maintenance, Policy
 from sturdis.data.archive.stream.writer.max_loss import require_bound, with_recheck
@@ -175,7 +175,9 @@ def accept_losses(
         ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
     """
     store, accepted = open_store(address), []
-    open_losses = shrinkage.listed(store, segments.chains(store), shrinkage.reviewed(store))
+    open_losses = loss_detection.listed(
+        store, segments.chains(store), loss_detection.reviewed(store)
+    )
     losses.require_point(point, [loss.position for loss in open_losses])
     open_losses = [loss for loss in open_losses if point in (None, loss.position)]
     selected_queues = losses.chosen(
@@ -184,7 +186,7 @@ def accept_losses(
     for loss in open_losses:
         selected = tuple(queue for queue in loss.queues if queue.name in selected_queues)
         if selected or not queues:
-            shrinkage.accept(store, loss, [queue.name for queue in selected])
+            loss_detection.accept(store, loss, [queue.name for queue in selected])
             accepted.append(structs.replace(loss, queues=selected or loss.queues))
     return accepted
 

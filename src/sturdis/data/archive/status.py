@@ -11,8 +11,8 @@ from threading import Event
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.access.reach.server import at_address
 from sturdis.access.redis import backlog, client
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import layout, lease, segments
@@ -25,8 +25,8 @@ from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage, limits, stale_snapshot
 from sturdis.data.archive.stream.inventory import ArchivedChain, describe
-from sturdis.data.archive.stream.loss import shrinkage
-from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.data.archive.stream.loss import loss_detection
+from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
 from sturdis.data.archive.stream.primary import USE_EXPORTS, Continued, Primary, lost_master
 from sturdis.data.archive.stream.wire import NOISE_BYTES, Pending, StreamError
 from sturdis.data.archive.stream.writer import replicas, stamps
@@ -129,8 +129,8 @@ def status_of(
         )
     if advice is None:
         advice = Advice(str(store), _archived(store, coverage.chains) if name == "TARGET" else name)
-    review = shrinkage.reviewed(store)
-    losses = shrinkage.listed(store, coverage.chains, review)
+    review = loss_detection.reviewed(store)
+    losses = loss_detection.listed(store, coverage.chains, review)
     test_result, test_problems = proof_problems(store, archiver)
     unreadable = limits.restore_problems(store, coverage.chains, test_result)
     faults = [*_chain_faults(store, coverage, advice), *faults]

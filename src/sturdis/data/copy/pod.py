@@ -4,8 +4,8 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from sturdis.access.connect.pod import Container
 from sturdis.access.kubernetes import streams
-from sturdis.access.reach.pod import Container
 from sturdis.errors import ClusterError
 
 CHUNK = 4 << 20

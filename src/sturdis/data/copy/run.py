@@ -5,8 +5,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from sturdis.access.connect.server import reach
 from sturdis.access.local import signals
-from sturdis.access.reach.server import reach
 from sturdis.data.copy.server import CopySource
 from sturdis.data.shared.copy_folder import CopyFolder
 from sturdis.model.aof import copying

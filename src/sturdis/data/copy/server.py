@@ -10,11 +10,11 @@ from pathlib import Path
 
 import msgspec
 
-from sturdis.access.local import files, running, signals
+from sturdis.access.local import files, server_registry, signals
 from sturdis.access.redis import client
 from sturdis.access.redis import rewrite as redis_rewrite
 from sturdis.access.redis.client import LINK_SECONDS, Link
-from sturdis.access.redis.link_errors import not_heard
+from sturdis.access.redis.connection_errors import not_heard
 from sturdis.errors import DataError, ServerError, TargetError, suppress_codes
 from sturdis.model import formats, replies, servers
 from sturdis.model.address import Address
@@ -58,7 +58,7 @@ def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
         FormatError: `format.newer`.
     """
     try:
-        path = running.state_folder() / "copying" / run_id
+        path = server_registry.state_folder() / "copying" / run_id
     except OSError as error:
         raise _not_writable(Path(error.filename), error) from error
     try:

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
+from sturdis.access.connect import sentinel_pods
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster, connect
 from sturdis.access.kubernetes.port_forward import PortForward
-from sturdis.access.reach import sentinel_pods
 from sturdis.access.redis import client
-from sturdis.data.migrate.cluster_place import ClusterPlace
+from sturdis.data.migrate.cluster_environment import ClusterPlace
 from sturdis.data.migrate.old_pod import OldServer, ref_of_pod
 from sturdis.data.migrate.plan import AT_NEW, AT_OLD
 from sturdis.data.migrate.sentinels import SentinelGroup

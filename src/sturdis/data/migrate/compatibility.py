@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 
-from sturdis.data.migrate import observed
-from sturdis.data.migrate.observed import Observed
+from sturdis.data.migrate import server_state
+from sturdis.data.migrate.server_state import Observed
 from sturdis.model import replies, servers
 from sturdis.model.facts import Unseen
 from sturdis.model.servers import DATABASES
@@ -158,11 +158,11 @@ def warnings(transfer: Transfer) -> Iterator[str]:
 
 def why_copied(sender: Observed, receiver: Observed) -> str:
     """Return why replication is impossible, or an empty string if it is possible."""
-    if observed.can_load(receiver, sender):
+    if server_state.can_load(receiver, sender):
         return ""
     if servers.is_dragonfly(sender.info):
         return "Dragonfly does not support PSYNC"
-    if missing := observed.lacking_modules(receiver, sender):
+    if missing := server_state.lacking_modules(receiver, sender):
         return f"{receiver.product} cannot load data without these modules: {listed(missing, 5)}"
     if servers.can_follow(receiver.release, sender.release, relaxed=True):
         return f"{receiver.product} cannot load the expiring hash fields of {sender.product}"

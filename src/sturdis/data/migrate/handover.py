@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from sturdis.access.local import clock
 from sturdis.access.redis import backlog
 from sturdis.access.redis.client import REPLY_SECONDS
-from sturdis.access.redis.foreign import ForeignChanges
-from sturdis.data.migrate import comparison, contents, inventory, observed, way_back
+from sturdis.access.redis.external_writes import ForeignChanges
+from sturdis.data.migrate import comparison, contents, inventory, rollback_preflight, server_state
 from sturdis.data.migrate.clients import WAIT_SECONDS, LeavingClients
-from sturdis.data.migrate.observed import Observed
 from sturdis.data.migrate.plan import Act, Goal, Note, Pair, Role, Side, Step
 from sturdis.data.migrate.replicas import await_replicas, resume_failovers
 from sturdis.data.migrate.server import BACKLOG, NOTE_KEY, RELAXED, SETTINGS, MovingServer
+from sturdis.data.migrate.server_state import Observed
 from sturdis.data.shared import functions, key_copy
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.model.commands import PLAIN
@@ -123,13 +123,13 @@ class Handover:
             source, target = (server.inspect() for server in self._servers.values())
         can_load = not self._force_copy
         pair = Pair(
-            observed.standing(source, target, may_follow=can_load),
-            observed.standing(target, source, may_follow=can_load),
+            server_state.standing(source, target, may_follow=can_load),
+            server_state.standing(target, source, may_follow=can_load),
             self._paused_side is not None,
             self._sent_to,
         )
         if pair.source.can_resume and pair.source.role is Role.CLOSED:
-            can_resume = not way_back.writes_unknown_to(*self._servers.values())
+            can_resume = not rollback_preflight.writes_unknown_to(*self._servers.values())
             pair = replace(pair, source=replace(pair.source, can_resume=can_resume))
         return pair if self._paused_side or not pair.has_switched else self._attach_job_count(pair)
 
@@ -216,7 +216,7 @@ class Handover:
         self._on_progress(f"starting replication from {other} to {server}")
         observation, leader = server.inspect(), other.inspect()
         if (
-            not observed.can_resume(observation, leader)
+            not server_state.can_resume(observation, leader)
             or _current_note(other).failed_writes is None
         ):
             other.write_marker(_current_note(other, failed_writes=observation.failed_writes))
@@ -246,7 +246,7 @@ class Handover:
         last_stage, last_progress_at = "", time.monotonic()
         max_syncs = number(leader.inspect().info, "sync_full") + ATTEMPTS
         for observation, sender in self._poll_both(follower, leader):
-            if observed.standing(observation, sender).is_synced:
+            if server_state.standing(observation, sender).is_synced:
                 return
             if observation.is_master:
                 raise _promoted(follower, leader)
@@ -269,7 +269,7 @@ class Handover:
     def _pause_and_compare(self, side: Side) -> None:
         """Pause writes, wait until the follower has caught up, and compare both servers."""
         leader, follower = self._get_servers(side)
-        is_replicating = observed.role_of(follower.inspect(), leader.inspect()) is Role.FOLLOWER
+        is_replicating = server_state.role_of(follower.inspect(), leader.inspect()) is Role.FOLLOWER
         if is_replicating and side is Side.SOURCE:
             await_replicas(self._servers[Side.TARGET], self.replicas, self._on_progress)
         mismatched_keys = (
@@ -328,7 +328,7 @@ class Handover:
             )
             if (
                 has_same_replid
-                and observed.received(observation, sender) >= sender.replication_offset
+                and server_state.received(observation, sender) >= sender.replication_offset
             ):
                 return
             if not has_same_replid or time.monotonic() > deadline:
@@ -345,7 +345,7 @@ class Handover:
         observation, other_state = server.inspect(), other.inspect()
         # A closed Redis 6.2 has dropped its replicas, so it no longer reports a Dragonfly's offset.
         is_compared = other_state.replication_offset == self._compared_offset
-        if observed.role_of(observation, other_state) is Role.FOLLOWER and not is_compared:
+        if server_state.role_of(observation, other_state) is Role.FOLLOWER and not is_compared:
             self._wait_for_catch_up(server, other)
         self._may_reopen = False
         server.promote()
@@ -406,7 +406,7 @@ class Handover:
         self._clients.send_to(server)
         if side is Side.SOURCE:
             server.restore_port()
-        if observed.role_of(other.inspect(), server.inspect()) is Role.CLOSED:
+        if server_state.role_of(other.inspect(), server.inspect()) is Role.CLOSED:
             other.disconnect_clients()
         paused_side, self._paused_side = self._paused_side, None
         if paused_side is not None:
@@ -462,7 +462,7 @@ def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
     observation, sender = follower.inspect(), leader.inspect()
     if observation.is_master:
         raise _promoted(follower, leader)
-    if observed.has_dropped_writes(observation, sender):
+    if server_state.has_dropped_writes(observation, sender):
         follower.close()
         raise MigrateError(
             "migrate.differs",

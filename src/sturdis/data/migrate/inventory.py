@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link, ask, steps
 from sturdis.data.migrate.compatibility import Inventory, OtherKeys
-from sturdis.data.migrate.observed import Observed
+from sturdis.data.migrate.server_state import Observed
 from sturdis.data.shared import key_copy
 from sturdis.model import replies, servers
 from sturdis.model.replies import ErrorReply, count, text, texts

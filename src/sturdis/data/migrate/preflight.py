@@ -5,13 +5,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec import Struct
 
 from sturdis.access.redis import backlog
-from sturdis.data.migrate import compatibility, observed
+from sturdis.data.migrate import compatibility, server_state
 from sturdis.data.migrate.compatibility import Inventory, Transfer
-from sturdis.data.migrate.observed import Observed
+from sturdis.data.migrate.server_state import Observed
 from sturdis.errors import MigrateError
 from sturdis.model import replies, servers
 from sturdis.model.address import LOOPBACK
-from sturdis.model.bullmq import releases
+from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.queues import QueueSnapshot
 from sturdis.model.commands import PLAIN
 from sturdis.model.facts import Unseen
@@ -96,7 +96,7 @@ class Survey(Struct, frozen=True):
     @property
     def uses_copy(self) -> bool:
         """Whether keys are copied, either on request or because the RDBs are incompatible."""
-        return self.asked_to_copy or not observed.can_load(self.target, self.source)
+        return self.asked_to_copy or not server_state.can_load(self.target, self.source)
 
     @property
     def jobs(self) -> int:
@@ -312,7 +312,7 @@ def warnings(survey: Survey) -> Iterator[str]:
         )
     queues_by_bug: dict[str, list[str]] = {}
     for snapshot in survey.queues:
-        for bug in releases.defects(snapshot.release, by_sentinels=False):
+        for bug in bullmq_versions.defects(snapshot.release, by_sentinels=False):
             text = f"with BullMQ {snapshot.release}, {bug.what} ({bug.reference})"
             queues_by_bug.setdefault(text, []).append(str(snapshot.queue))
     for text, queues in queues_by_bug.items():

@@ -6,14 +6,14 @@ from dataclasses import dataclass, replace
 
 from msgspec import structs
 
+from sturdis.access.connect.server import enter, locate
 from sturdis.access.local import clock, signals
-from sturdis.access.reach.server import enter, locate
 from sturdis.access.redis.client import RefusedError
-from sturdis.data.migrate import contents, inventory, plan, preflight, trial_job, way_back
+from sturdis.data.migrate import contents, inventory, plan, preflight, rollback_preflight, trial_job
 from sturdis.data.migrate.clients import WAIT_SECONDS, LeavingClients
+from sturdis.data.migrate.environment import Place
 from sturdis.data.migrate.forward import ForwardedClients, refuse_copying, refuse_unlike
 from sturdis.data.migrate.handover import GRACE_SECONDS, Clients, Handover
-from sturdis.data.migrate.place import Place
 from sturdis.data.migrate.plan import Act, Goal, Note, Pair, Role, Side
 from sturdis.data.migrate.preflight import Survey
 from sturdis.data.migrate.sentinels import SentinelGroup
@@ -348,7 +348,7 @@ def _planned(
         _refuse_another_move(marker, str(old), str(new))
     facts = _survey(old, new, asked_to_copy=copies)
     is_new = goal is Goal.MOVE and marker is None and pair.target.role is Role.PRIMARY
-    warnings = way_back.check(old, new, pair) if goal is Goal.ABORT else ()
+    warnings = rollback_preflight.check(old, new, pair) if goal is Goal.ABORT else ()
     if is_new:
         facts = structs.replace(facts, inventory=old.take_inventory())
         preflight.refuse_unsuited(facts)

@@ -14,10 +14,10 @@ from msgspec import Struct
 from sturdis.access.redis import fallbacks
 from sturdis.access.redis.client import Link, info
 from sturdis.access.redis.dragonfly import emulates_cluster
-from sturdis.data.migrate import inventory, observed, preflight, trial_job
+from sturdis.data.migrate import inventory, preflight, server_state, trial_job
 from sturdis.data.migrate.compatibility import Inventory
-from sturdis.data.migrate.observed import NOWHERE, Observed
 from sturdis.data.migrate.plan import Note
+from sturdis.data.migrate.server_state import NOWHERE, Observed
 from sturdis.data.shared import functions
 from sturdis.errors import MigrateError, TargetError
 from sturdis.model import formats, servers
@@ -278,14 +278,14 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             other.inspect(),
             self.inspect(),
         )
-        if observed.can_replace(observation, leader):
+        if server_state.can_replace(observation, leader):
             auth_settings |= KEEPS_OLD
         self._original_auth_settings = self.get_settings(*auth_settings)
         self.configure(auth_settings)
         if not servers.can_follow(observation.release, leader.release):
             self.configure({RELAXED: "relaxed"})
         observation = self.inspect()
-        can_follow = observed.can_resume(observation, leader) or observed.can_replace(
+        can_follow = server_state.can_resume(observation, leader) or server_state.can_replace(
             observation, leader
         )
         if not (observation.is_empty or can_follow):
@@ -343,7 +343,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         Raises:
             MigrateError: `migrate.not_empty`.
         """
-        if not observed.can_replace(self.inspect(), other.inspect()):
+        if not server_state.can_replace(self.inspect(), other.inspect()):
             raise self._unexpected_data_error("copying keys from another server")
         self.promote()
         self.execute("FLUSHALL", "ASYNC")

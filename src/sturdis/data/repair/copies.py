@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO
 
-from sturdis.access.local import data_folder, rights
+from sturdis.access.local import data_folder, root_privileges
 from sturdis.access.local import files as local_files
 from sturdis.access.local.aof_guard import CHUNK
 from sturdis.errors import DataError
@@ -149,7 +149,7 @@ def _paths_to_copy(path: Path, backup_dir: Path) -> Iterator[Path]:
 def _copy_all(
     path: Path, backup_dir: Path, partial_dir: Path, on_progress: Callable[[CopyProgress], None]
 ) -> None:
-    with rights.of_owner(path):
+    with root_privileges.of_owner(path):
         paths = list(_paths_to_copy(path, backup_dir))
     total = sum(entry.stat().st_size for entry in paths if entry.is_file())
     copied_bytes = 0
@@ -186,7 +186,7 @@ def _copy_entry(source: Path, destination: Path, path: Path) -> int:
         return 0
     if not is_file(source):
         return 0
-    with rights.of_owner(path):
+    with root_privileges.of_owner(path):
         reader = source.open("rb")
     with reader:
         return copy_verified(reader, destination)

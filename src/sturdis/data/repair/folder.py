@@ -16,18 +16,18 @@ from typing import BinaryIO, cast
 
 import msgspec
 
-from sturdis.access.local import data_folder, rights
+from sturdis.access.local import data_folder, root_privileges
 from sturdis.access.local import files as local_files
 from sturdis.access.local.aof_guard import names_in
-from sturdis.access.local.survey import survey
+from sturdis.access.local.folder_scan import survey
 from sturdis.data.repair import copies, filesets, markers, snapshots
 from sturdis.data.repair.filesets import FileSet, StoredFile
 from sturdis.data.repair.markers import MARKER, REPAIRED, Marker
 from sturdis.errors import DataError
 from sturdis.model import servers
-from sturdis.model.aof import forms, guard
+from sturdis.model.aof import guard, legacy_formats
 from sturdis.model.aof.copying import CopyProgress
-from sturdis.model.aof.forms import FolderSurvey
+from sturdis.model.aof.legacy_formats import FolderSurvey
 from sturdis.model.commands import PLAIN
 from sturdis.model.rdb.checksum import Verdict
 from sturdis.model.servers import ServerRecord
@@ -51,9 +51,9 @@ def require_folder(path: Path) -> FolderSurvey:
     if data_folder.is_group(path):
         raise _sentinel_folder(path)
     directory_scan = survey(path)
-    forms.refuse_running(directory_scan, PLAIN.sturdis("repair", str(path)))
+    legacy_formats.refuse_running(directory_scan, PLAIN.sturdis("repair", str(path)))
     if not (path / guard.FOLDER).is_dir():
-        forms.refuse_other_forms(directory_scan, PLAIN.sturdis("repair", str(path)))
+        legacy_formats.refuse_other_forms(directory_scan, PLAIN.sturdis("repair", str(path)))
         raise no_append_only_file(path)
     return directory_scan
 
@@ -241,7 +241,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         """
         with unreadable(self.path):
             markers.require_readable(self.path)
-            self.newer = forms.newer_beside(require_folder(self.path))
+            self.newer = legacy_formats.newer_beside(require_folder(self.path))
             refuse_used_folder(self.path)
             self._file_stats = self._stat_files()
 
@@ -252,7 +252,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             DataError: The folder has no AOF, is in use, or cannot be read.
         """
         self.record_file_stats()
-        with unreadable(self.path), rights.of_owner(self.path):
+        with unreadable(self.path), root_privileges.of_owner(self.path):
             text = self.read_manifest()
             if text is None:
                 advice = (
@@ -364,7 +364,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         if self._locks:
             return
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
-        with unwritable(self.path), rights.of_owner(self.path):
+        with unwritable(self.path), root_privileges.of_owner(self.path):
             for name in (data_folder.UP_LOCK, data_folder.LOCK):
                 lock = os.open(self.path / name, flags, 0o600)
                 self._locks.append(lock)
@@ -392,7 +392,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             return False
         is_ours = markers.is_trusted(self.path / MARKER)
         with unwritable(self.path):
-            with rights.of_owner(self.path):
+            with root_privileges.of_owner(self.path):
                 text = self.read_manifest()
                 for name in (*_superseded(marker, text), BESIDE):
                     (self.parts / name).unlink(missing_ok=True)
@@ -468,11 +468,11 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                 )
             )
             for number, (name, source) in enumerate(new.items()):
-                with self._open_source(source) as content, rights.of_owner(self.path):
+                with self._open_source(source) as content, root_privileges.of_owner(self.path):
                     copies.copy_verified(content, self.get_file_path(name))
                     copies.give_to_owner(self.path, self.get_file_path(name))
                 tell(CopyProgress("writing the new files", number + 1, len(new), "files"))
-            with rights.of_owner(self.path):
+            with root_privileges.of_owner(self.path):
                 self._commit_manifest(manifest)
         self.finish_or_roll_back()
 
@@ -480,7 +480,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         """Open a new file's content; an unchanged file is a symlink back into this folder."""
         resolved = source.resolve()
         is_in_folder = resolved.is_relative_to(self.parts.resolve())
-        with rights.of_owner(self.path if is_in_folder else resolved.parent):
+        with root_privileges.of_owner(self.path if is_in_folder else resolved.parent):
             return resolved.open("rb")
 
     def _commit_manifest(self, manifest: bytes | None) -> None:

@@ -13,13 +13,13 @@ from itertools import chain
 from pathlib import Path
 
 from sturdis.access.local import files as local_files
-from sturdis.access.local import rights
+from sturdis.access.local import root_privileges
 from sturdis.access.local.aof_guard import chunks
 from sturdis.access.redis.client import Link, ask
-from sturdis.access.scratch import EndedError
+from sturdis.access.temp_server import EndedError
 from sturdis.data.repair import copies
 from sturdis.data.repair.folder import RepairFolder, unreadable, unwritable
-from sturdis.data.repair.proof import ProvenPlan
+from sturdis.data.repair.repair_planner import ProvenPlan
 from sturdis.data.shared.job_states import Resolution
 from sturdis.data.shared.scratch_server import Scratch
 from sturdis.model import servers
@@ -46,7 +46,7 @@ READS = {
 
 def find(folder: Path) -> str:
     """Return the name of the file that the AOF base was copied from, or an empty string."""
-    with unreadable(folder), rights.of_owner(folder):
+    with unreadable(folder), root_privileges.of_owner(folder):
         for name, base in BASES.items():
             paths = folder / name, folder / guard.FOLDER / base
             is_plain = all(path.is_file() and not path.is_symlink() for path in paths)
@@ -157,9 +157,9 @@ def put(source: Path, place: Path) -> None:
     folder = place.parent
     temporary = folder / f"temp-{place.name}"
     with unwritable(folder):
-        with rights.of_owner(source.parent):
+        with root_privileges.of_owner(source.parent):
             content = source.open("rb")
-        with content, rights.of_owner(folder):
+        with content, root_privileges.of_owner(folder):
             temporary.unlink(missing_ok=True)
             copies.copy_verified(content, temporary)
             if place.exists():

@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from sturdis.data.repair import filesets, mending, regions, snapshots
+from sturdis.data.repair import filesets, increment_repair, regions, snapshots
 from sturdis.data.repair.filesets import FileSet
-from sturdis.data.repair.mending import Increment, MendedFiles, Note
+from sturdis.data.repair.increment_repair import Increment, MendedFiles, Note
 from sturdis.data.repair.readable import Readable
 from sturdis.data.repair.regions import Gap, GapKind
 from sturdis.data.repair.snapshots import BaseState, Snapshot
@@ -228,7 +228,7 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
     """
     files = _ensure_increment(parts.files)
     texts = list(_increments(files, parts))
-    repaired_files = mending.mend(texts, arities, deep=deep)
+    repaired_files = increment_repair.mend(texts, arities, deep=deep)
     snapshot = parts.snapshot
     changed = {to_bytes(file.name) for file in repaired_files.files if file.changed}
     rdbs: set[bytes] = set()
@@ -275,7 +275,9 @@ def _settled(
     return snapshots.settled(base, snapshot, repaired_files.databases.seen, evidence=evidence)
 
 
-def _chunks(head: Snapshot | None, file: mending.MendedFile, text: bytes) -> Iterator[bytes]:
+def _chunks(
+    head: Snapshot | None, file: increment_repair.MendedFile, text: bytes
+) -> Iterator[bytes]:
     if head is not None:
         yield from head.iter_chunks(text)
     yield from file.iter_chunks(text)
@@ -376,7 +378,7 @@ def but_torn_ends(draft: Draft) -> Mapping[bytes, Chunks | bytes]:
     return contents
 
 
-def read_over(file: mending.MendedFile, becomes: str) -> FilePlan:
+def read_over(file: increment_repair.MendedFile, becomes: str) -> FilePlan:
     """Build the plan for a file whose corrupt bytes are ignored by the server."""
     dropped = tuple(gap for gap in file.gaps if gap.kind is not GapKind.CORRUPT)
     corrected = len(file.gaps) - len(dropped) + len(file.corrections)

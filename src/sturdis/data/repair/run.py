@@ -9,13 +9,13 @@ from sturdis.access.local import binaries, signals
 from sturdis.data.repair import original
 from sturdis.data.repair.folder import FolderContents, RepairFolder
 from sturdis.data.repair.plan import Plan, Repaired
-from sturdis.data.repair.proof import Planner, ProvenPlan
+from sturdis.data.repair.repair_planner import Planner, ProvenPlan
 from sturdis.data.shared.scratch_server import Scratch
 from sturdis.errors import DataError, ServerError
 from sturdis.model import servers
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import CopyProgress
-from sturdis.model.rdb import newer
+from sturdis.model.rdb import newer_formats
 from sturdis.model.servers import Server
 from sturdis.text.invocation import sturdis
 
@@ -127,7 +127,7 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
             and (fallback_server := _any_reader(contents.format))
         ):
             return fallback_server
-        if reason := newer.by_format(contents.format):
+        if reason := newer_formats.by_format(contents.format):
             raise guard.newer_base(str(data), reason) from error
         raise ServerError(
             error.code,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from sturdis.access.local import clock, signals
 from sturdis.access.redis import client, fallbacks, keyspace
 from sturdis.access.redis.client import Link, ask, steps
-from sturdis.access.redis.foreign import ForeignChanges
+from sturdis.access.redis.external_writes import ForeignChanges
 from sturdis.data.restore.jobs import drop_staging
 from sturdis.data.restore.swap import MARK, STAGING, is_spare
 from sturdis.data.restore.transfer import KeyLog, Transfer, in_use, require

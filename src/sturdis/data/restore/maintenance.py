@@ -24,7 +24,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage
 from sturdis.data.archive.stream.writer import merging
 from sturdis.data.archive.stream.writer.maintenance import Outcome, Round
-from sturdis.data.restore import prove, snapshot
+from sturdis.data.restore import restore_testing, snapshot
 from sturdis.errors import ServerError, SturdisError
 from sturdis.model import replies
 from sturdis.model.facts import Unseen
@@ -46,11 +46,13 @@ def maintain(request: Round) -> Outcome:
     try:
         with Link(request.server) as conn:
             _require_memory(conn)
-            now_ms = prove.earlier_clock(conn)
+            now_ms = restore_testing.earlier_clock(conn)
             # Lost jobs need not block snapshots: they are reported elsewhere and never pruned.
-            measurement = prove.measure(conn, request.store, with_losses=False)
+            measurement = restore_testing.measure(conn, request.store, with_losses=False)
         binary, listed_at = request.policy.server, time.monotonic()
-        test_result, tested_snapshot = prove.restore_and_compare(measurement, request.store, binary)
+        test_result, tested_snapshot = restore_testing.restore_and_compare(
+            measurement, request.store, binary
+        )
         outcome.proven = Proven(test_result)
         if test_result.differences or request.is_proof_only:
             return outcome
@@ -69,7 +71,7 @@ def maintain(request: Round) -> Outcome:
                 outcome.removed = _prune(store, cutoff_ms)
     except SturdisError as error:
         outcome.failed = MaintenanceFailed(error.what, error.why, error.do)
-        if error.code in prove.DAMAGE:
+        if error.code in restore_testing.DAMAGE:
             if outcome.proven:  # otherwise the restore test has already recorded it
                 damage.recheck_after(store, error)
             outcome.is_damaged = outcome.needs_full_resync = True

@@ -17,10 +17,10 @@ from sturdis.data.archive.layout import Chain, Place, Segment, SegmentObject
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import wire
-from sturdis.data.archive.stream.loss import shrinkage
-from sturdis.data.archive.stream.loss.accident_index import Index, between
+from sturdis.data.archive.stream.loss import loss_detection
+from sturdis.data.archive.stream.loss.deletion_index import Index, between
 from sturdis.data.archive.stream.loss.deletions import ACCIDENTS, FLUSHES, Event, grouped
-from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
 from sturdis.data.archive.stream.parsing import units
 from sturdis.data.restore import clock_steps, flushes, plan, times
 from sturdis.data.restore.fetching import Tell
@@ -205,7 +205,7 @@ def shrinkage_before(store: Store, chains: Sequence[Chain], point: Point) -> Shr
         SturdisError: As for `choose`.
     """
     name = choose(store, chains, point).chain.name
-    return shrinkage.find(store, [chain for chain in chains if chain.name <= name])
+    return loss_detection.find(store, [chain for chain in chains if chain.name <= name])
 
 
 def hits(event: Event, queues: Collection[Queue]) -> bool:

@@ -15,8 +15,8 @@ from contextlib import contextmanager, suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock, signals
-from sturdis.access.reach.server import at_address
 from sturdis.access.redis import client
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import layout, segments, status

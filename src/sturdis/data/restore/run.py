@@ -12,14 +12,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import queues
+from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import archives, binaries, signals
 from sturdis.access.local.aof_guard import chunks
 from sturdis.access.local.archives import KnownArchive
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.reach.reached import Reached
-from sturdis.access.reach.server import at_address
 from sturdis.access.redis.client import Link, RefusedError, ask
-from sturdis.access.scratch import NO_DEFAULT_USER, EndedError
+from sturdis.access.temp_server import NO_DEFAULT_USER, EndedError
 from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.stores.opening import open_store

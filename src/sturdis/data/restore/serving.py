@@ -16,7 +16,7 @@ from pathlib import Path
 from threading import Event, Lock
 from typing import cast
 
-from sturdis.access.reach.server import locate
+from sturdis.access.connect.server import locate
 from sturdis.access.redis import rewrite
 from sturdis.access.redis.client import Link, ask, packed
 from sturdis.data.archive import run as archive
@@ -38,7 +38,7 @@ from sturdis.data.archive.stream.primary import Primary
 from sturdis.data.archive.stream.writer import replicas
 from sturdis.data.archive.stream.writer.archiver import EVERY, Archiver
 from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS
-from sturdis.data.restore import fetching, prove, snapshot
+from sturdis.data.restore import fetching, restore_testing, snapshot
 from sturdis.data.restore.fetching import Fetched
 from sturdis.data.restore.jobs import FORGET_MOVE, readied
 from sturdis.data.restore.live import leftovers
@@ -350,16 +350,16 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         store = self._source.store
         self._source.on_proof()
         with Link(self._source.master()) as live:
-            baseline = prove.measure(live, str(store))
-            now_ms = prove.earlier_clock(live)
+            baseline = restore_testing.measure(live, str(store))
+            now_ms = restore_testing.earlier_clock(live)
         try:
             selection = choose(store, baseline.chains, baseline.place)
             self._send(selection)
         except ArchiveError as error:
-            prove.record_failure(baseline, store, error)
+            restore_testing.record_failure(baseline, store, error)
             raise
         with Link(replica) as conn:
-            result = prove.compare(baseline, conn, store)
+            result = restore_testing.compare(baseline, conn, store)
         self._source.tell(Proven(result))
         is_renewed = baseline.is_backup_valid(result) and self._snapshot_and_prune(
             replica, selection, now_ms

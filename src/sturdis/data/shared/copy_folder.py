@@ -11,7 +11,7 @@ from typing import Protocol
 
 import msgspec
 
-from sturdis.access.local import binaries, data_folder, programs, rights, signals
+from sturdis.access.local import binaries, binary_records, data_folder, root_privileges, signals
 from sturdis.access.local import files as local_files
 from sturdis.access.local.aof_guard import CHUNK, chunks, ends, verify_rdb
 from sturdis.errors import DataError, ServerError
@@ -76,12 +76,12 @@ class CopyFolder:
             DataError: `data.not_empty`, `data.locked` or `data.not_writable`.
             FormatError: `format.newer`: a newer Sturdis has recorded state for this path.
         """
-        programs.recall(self._path)
+        binary_records.recall(self._path)
         with self.translate_write_errors():
             is_new = not os.path.lexists(self._path)
             if not is_new:
                 self._require_empty()
-                if rights.is_exposed(self._path):
+                if root_privileges.is_exposed(self._path):
                     raise self._wrong_owner_error()
             self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.work.mkdir(mode=0o700, exist_ok=True)
@@ -154,7 +154,7 @@ class CopyFolder:
             DataError: `data.not_writable`.
         """
         record = binaries.record(origin.server)
-        program = programs.recall(Path(origin.folder).parent)
+        program = binary_records.recall(Path(origin.folder).parent)
         with self.translate_write_errors():
             local_files.write_durably(
                 self.parts / guard.MANIFEST, Manifest(manifest.active_files).write()
@@ -172,7 +172,7 @@ class CopyFolder:
             files = [self._path / data_folder.AOF_FOLDER / name for name in names]
         size = sum(path.stat().st_size for path in files)
         if program:
-            programs.remember(self._path, program)
+            binary_records.remember(self._path, program)
         server = str(record.server)
         return Copied(
             address=origin.address,

@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
-from sturdis.access import scratch
+from sturdis.access import temp_server
 from sturdis.access.bullmq import queues
 from sturdis.access.bullmq.queues import JobIds
 from sturdis.access.redis import client, rewrite
 from sturdis.access.redis.client import Link, ask
-from sturdis.access.scratch import EndedError
+from sturdis.access.temp_server import EndedError
 from sturdis.data.shared import job_states
 from sturdis.data.shared.job_states import JobLastSeen, QueueJobs, QueueSurvey, Resolution
 from sturdis.errors import DataError
@@ -260,7 +260,10 @@ class ScratchFolder:
         arguments = (*SETTINGS, *settings)
         with (
             _reporting_disk_errors(self.path),
-            scratch.serving(self._server.path, self.path, arguments, meanwhile) as (link, _address),
+            temp_server.serving(self._server.path, self.path, arguments, meanwhile) as (
+                link,
+                _address,
+            ),
         ):
             yield ScratchServer(link, self)
 
@@ -294,7 +297,7 @@ class ScratchServer:
 
     def read_load_errors(self) -> tuple[str, ...]:
         """Return the log messages for commands that the server rejected while loading."""
-        lines = scratch.last_words(self._folder.path).splitlines()
+        lines = temp_server.last_words(self._folder.path).splitlines()
         return tuple(line.partition(" == ")[2] for line in lines if "== CRITICAL ==" in line)
 
     def apply(self, resolutions: Sequence[Resolution]) -> int:

@@ -9,7 +9,12 @@ from msgspec.structs import replace
 
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
-from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, stopped_archiver, troubles
+from sturdis.access.kubernetes.pod_problems import (
+    DeploymentState,
+    Trouble,
+    stopped_archiver,
+    troubles,
+)
 from sturdis.access.kubernetes.watch import archiver_pod
 from sturdis.errors import ClusterError
 from sturdis.model.commands import Commands

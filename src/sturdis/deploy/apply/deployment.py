@@ -8,10 +8,10 @@ from dataclasses import replace
 from sturdis.access.kubernetes import errors, logins, owners, streams
 from sturdis.access.kubernetes.api import Cluster, is_gone
 from sturdis.access.kubernetes.pod import nodes_of_servers
+from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.access.kubernetes.progress import REVISION as REVISION_LABEL
 from sturdis.access.kubernetes.progress import Progress, TroubleTimer, is_observed
-from sturdis.access.kubernetes.rights import Right
-from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes.rbac import Right
 from sturdis.access.kubernetes.watch import DeploymentWatch
 from sturdis.deploy.apply import archiver as archiver_state
 from sturdis.deploy.apply import facts, rewrite, running_server, takeover, topology

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sturdis.access.kubernetes import owners
-from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.rbac import Right
 from sturdis.deploy.apply.members import Member
 from sturdis.model import manifests
 from sturdis.model.commands import Commands

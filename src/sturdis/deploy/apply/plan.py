@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from sturdis.access.kubernetes import owners
 from sturdis.access.kubernetes.progress import is_current
-from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.rbac import Right
 from sturdis.deploy.apply.facts import Facts
 from sturdis.errors import ClusterError
 from sturdis.model import manifests

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
-from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, latest, troubles
+from sturdis.access.kubernetes.pod_problems import DeploymentState, Trouble, latest, troubles
 from sturdis.errors import ClusterError
 from sturdis.model.manifests import POD, Manifest, is_ready
 from sturdis.model.render import metadata

@@ -4,17 +4,17 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from sturdis.access.kubernetes import placement, progress, rights, watch
+from sturdis.access.kubernetes import placement, progress, rbac, watch
 from sturdis.access.kubernetes.api import connect
 from sturdis.access.kubernetes.pod import nodes_of_servers
+from sturdis.access.kubernetes.pod_problems import DeploymentState, Trouble, troubles
 from sturdis.access.kubernetes.progress import Progress
-from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, troubles
 from sturdis.deploy.apply import (
     archiver,
-    fit,
-    objections,
     passwords,
     plan,
+    pod_compatibility,
+    preflight,
     rewrite,
     takeover,
     topology,
@@ -136,10 +136,10 @@ def prepare(
         warnings = [*rewrite.warnings(desired_spec, facts), *topology.warnings(desired_spec, facts)]
         if takeover.is_pending(desired_spec, facts):
             _prepare_takeover(desired_spec, facts, steps, warnings)
-        for error in fit.objections(desired_spec, facts):
+        for error in pod_compatibility.objections(desired_spec, facts):
             raise error
         downtime = topology.downtime_notice(desired_spec, facts, steps)
-        unchecked = tuple(fit.unchecked(desired_spec, facts))
+        unchecked = tuple(pod_compatibility.unchecked(desired_spec, facts))
         apply_plan = Plan(
             commands=cluster.commands,
             steps=tuple(steps),
@@ -159,7 +159,7 @@ def _prepare_takeover(spec: Spec, facts: Facts, steps: list[Step], warnings: lis
     for error in (
         *takeover.bare_pod(spec, facts),
         *topology.foreign_objections(spec, facts),
-        *objections.to_new_pod(spec, facts),
+        *preflight.to_new_pod(spec, facts),
     ):
         raise error
     warnings += takeover.warnings(spec, facts)
@@ -191,19 +191,19 @@ def _rollout_seconds(spec: Spec) -> float:
 def _plan(deployment: Deployment, *, adopt: bool, waits: bool) -> Plan:
     """Run the preflight checks and build the plan without changing anything."""
     spec, commands = deployment.spec, deployment.cluster.commands
-    rights.refuse_old(deployment.version())
+    rbac.refuse_old(deployment.version())
     facts = deployment.add_topology_facts(deployment.look())
-    rights.refuse_unallowed(deployment.missing(apply_facts.required_rights(spec, facts)), commands)
-    objections.refuse(spec, facts, adopt=adopt)
+    rbac.refuse_unallowed(deployment.missing(apply_facts.required_rights(spec, facts)), commands)
+    preflight.refuse(spec, facts, adopt=adopt)
     initial_steps = plan.intend(spec, deployment.objects, facts, adopt=adopt)
     steps = plan.complete(spec, facts, [_tried(step, facts, deployment) for step in initial_steps])
     steps = (*rewrite.steps(spec, facts), *topology.arrange(spec, facts, steps))
     if waits:
         steps = topology.spare_last_master(spec, facts, steps)
         steps = topology.try_tools_image(spec, facts, steps)
-    rights.refuse_unallowed(deployment.missing(plan.rights(steps)), commands)
+    rbac.refuse_unallowed(deployment.missing(plan.rights(steps)), commands)
     missing = deployment.missing(apply_facts.optional_rights(spec))
-    unchecked = tuple(fit.unchecked(spec, facts))
+    unchecked = tuple(pod_compatibility.unchecked(spec, facts))
     warnings = (
         *unchecked,
         *access_warnings(spec),

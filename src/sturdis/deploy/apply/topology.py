@@ -6,7 +6,7 @@ from dataclasses import replace
 from msgspec import structs
 
 from sturdis.access.kubernetes import owners, placement
-from sturdis.access.kubernetes.troubles import container_statuses
+from sturdis.access.kubernetes.pod_problems import container_statuses
 from sturdis.deploy.apply import members
 from sturdis.deploy.apply.facts import Facts
 from sturdis.deploy.apply.members import Verb

@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec import structs
 
-from sturdis.access.reach import sentinel
-from sturdis.access.reach.login import Identity, identify
-from sturdis.access.reach.server import enter, locate
+from sturdis.access.connect import sentinel
+from sturdis.access.connect.login import Identity, identify
+from sturdis.access.connect.server import enter, locate
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.model.address import (
     APPLICATION_PASSWORD_VARIABLE,

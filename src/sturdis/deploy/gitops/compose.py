@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 from msgspec.structs import replace
 
-from sturdis.deploy.gitops import earlier, guards
+from sturdis.deploy.gitops import guards, previous_render
 from sturdis.deploy.gitops.tree import COMPOSE, LOADER, RenderPlan
 from sturdis.errors import SpecError
 from sturdis.model import liveness
@@ -159,7 +159,7 @@ def checked(plan: RenderPlan, spec: Spec, environment: str | None, existing: str
         services = yaml.load(existing, Loader=LOADER)["services"]  # noqa: S506  a safe loader, in C
         roles = {_role(service): service for service in services.values()}
         name, image = roles["server"]["container_name"], str(roles["server"]["image"])
-    except earlier.UNREADABLE:
+    except previous_render.UNREADABLE:
         return plan  # missing, or edited by hand, which the plan already reports
     problems = []
     if environment is None and (recorded := ENVIRONMENT.match(existing)):

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.deploy.gitops import chart, earlier, tree
+from sturdis.deploy.gitops import chart, previous_render, tree
 from sturdis.deploy.gitops.tree import RenderPlan
 from sturdis.model import servers
 from sturdis.model import spec as specs
@@ -50,7 +50,7 @@ def checked(
     name, is_chart = file.base.spec.name, plan.sums_path == chart.sums_path(file)
     deployments = dict(file.environments) or {chart.BASE: file.base}
     pairs = [(environment, environment) for environment in deployments]
-    old, new = (earlier.selected_environment(name, files) for files in (found, rendered))
+    old, new = (previous_render.selected_environment(name, files) for files in (found, rendered))
     if old and new and old != new:
         pairs.append((old, new))
         warning = (
@@ -60,14 +60,14 @@ def checked(
         plan = replace(plan, warnings=(*plan.warnings, warning))
     for old, new in pairs:
         spec, label = deployments[new].spec, new if old == new else f"{old} to {new}"
-        before = _server(earlier.stateful_set(name, old, found))
+        before = _server(previous_render.stateful_set(name, old, found))
         after = _server(objects.deployment(spec)["statefulset.yaml"]) if before else None
         if before and after:
             plan = _with_data_checked(plan, label, before, after)
             if is_chart or old != new:  # `tree.plan` already checked the overlay images
                 plan = with_images_judged(plan, before.image, after.image, f"{label}: ")
         if before and is_chart:
-            policy = earlier.of_chart(name, old, found).get("NetworkPolicy")
+            policy = previous_render.of_chart(name, old, found).get("NetworkPolicy")
             plan = replace(plan, warnings=(*plan.warnings, *narrowing_warnings(spec, policy)))
     return replace(plan, warnings=tuple(dict.fromkeys(plan.warnings)))
 
@@ -165,5 +165,5 @@ def _server(stateful_set: Manifest | None) -> _Server | None:
             is_plain=not workload.has_start_script(stateful_set),
             is_archived=metadata.RESTORING in init_containers,
         )
-    except earlier.UNREADABLE:
+    except previous_render.UNREADABLE:
         return None

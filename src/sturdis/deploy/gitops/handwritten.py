@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import yaml
 
-from sturdis.deploy.gitops import earlier, tree
+from sturdis.deploy.gitops import previous_render, tree
 from sturdis.model.commands import Commands
 from sturdis.model.manifests import ref_of
 from sturdis.model.render import hand_over, objects
@@ -60,7 +60,7 @@ def problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[s
 def _objects(texts: Iterable[str]) -> Iterator[tuple[str, str, dict[str, str]]]:
     """Yield the kind, name and labels of each object."""
     for text in texts:
-        with suppress(*earlier.UNREADABLE):  # also skips kustomizations and JSON patches
+        with suppress(*previous_render.UNREADABLE):  # also skips kustomizations and JSON patches
             for document in filter(None, yaml.load_all(text, Loader=tree.LOADER)):
                 meta = document["metadata"]
                 yield str(document["kind"]), str(meta["name"]), dict(meta.get("labels") or {})

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
-from sturdis.deploy.gitops import chart, earlier
+from sturdis.deploy.gitops import chart, previous_render
 from sturdis.model.commands import Commands
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import downtime, hand_over, metadata, network, objects, workload
@@ -22,11 +22,13 @@ def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> It
         commands: Builds the command lines that messages suggest for the spec.
     """
     for name, deployment in (dict(file.environments) or {chart.BASE: file.base}).items():
-        before = earlier.stateful_set(file.base.spec.name, name, found)
+        before = previous_render.stateful_set(file.base.spec.name, name, found)
         spec = objects.closed(deployment.spec)
         env_args = ("--env", name) if file.environments else ()
         prepare = commands.sturdis("apply", "--prepare", *env_args)
-        with suppress(*earlier.UNREADABLE):  # edited by hand, which the plan already reports
+        with suppress(
+            *previous_render.UNREADABLE
+        ):  # edited by hand, which the plan already reports
             if before and metadata.is_rendered(before):
                 for warning in _deployment_warnings(spec, before, prepare):
                     yield f"{name}: {warning}"

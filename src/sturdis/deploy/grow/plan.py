@@ -15,10 +15,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sturdis.access.kubernetes import owners as kubernetes_owners
+from sturdis.access.kubernetes.pod_problems import DeploymentState, Trouble, latest
 from sturdis.access.kubernetes.progress import is_observed
-from sturdis.access.kubernetes.rights import Right
-from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, latest
-from sturdis.deploy.apply import objections, plan
+from sturdis.access.kubernetes.rbac import Right
+from sturdis.deploy.apply import plan, preflight
 from sturdis.deploy.apply.facts import Facts
 from sturdis.deploy.apply.plan import Action, Plan, Step
 from sturdis.deploy.apply.takeover import VOLUME
@@ -496,13 +496,13 @@ def _objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         )
         return
     yield from _foreign_objects(spec, facts)
-    yield from objections.wrong_storage_class(spec, claim)
+    yield from preflight.wrong_storage_class(spec, claim)
     yield from _claim_objections(spec, facts, claim)
 
 
 def _claim_objections(spec: Spec, facts: Facts, claim: Manifest) -> Iterator[ClusterError]:
     if asked_bytes(claim) > specs.storage_size(spec):
-        error = objections.claim_too_large(spec, asked_bytes(claim))
+        error = preflight.claim_too_large(spec, asked_bytes(claim))
         what = error.what.replace(metadata.claim_name(spec), claim["metadata"]["name"])
         yield ClusterError(error.code, what, why=error.why, do=error.do)
     if is_grown(claim, facts.pod, specs.storage_size(spec)):
@@ -515,7 +515,7 @@ def _claim_objections(spec: Spec, facts: Facts, claim: Manifest) -> Iterator[Clu
 def _foreign_objects(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     live = set_of(spec, facts)
     if live is None:
-        yield from objections.foreign_pod(spec, facts)
+        yield from preflight.foreign_pod(spec, facts)
     elif owner := kubernetes_owners.controller(live):
         yield ClusterError(
             "cluster.foreign",
@@ -527,8 +527,8 @@ def _foreign_objects(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     elif not (
         git_keeper_of(facts) or _helm_release(spec, facts) or kubernetes_owners.is_ours(live)
     ):
-        patch = objections.grow_claim_command(spec, facts)
-        yield objections.applied_by_others(
+        patch = preflight.grow_claim_command(spec, facts)
+        yield preflight.applied_by_others(
             Ref(STATEFUL_SET, spec.name, spec.namespace),
             why="expanding the volume would re-create the StatefulSet",
             do="expand the PVC yourself:\n"

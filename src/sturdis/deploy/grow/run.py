@@ -7,11 +7,11 @@ from typing import Protocol
 
 from msgspec import structs
 
-from sturdis.access.kubernetes import rights, watch
+from sturdis.access.kubernetes import rbac, watch
 from sturdis.access.kubernetes.api import Cluster, connect
+from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.access.kubernetes.progress import Progress
-from sturdis.access.kubernetes.rights import Right
-from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes.rbac import Right
 from sturdis.deploy.apply import deployment
 from sturdis.deploy.apply.facts import Facts
 from sturdis.deploy.apply.plan import Step, Writer, execute
@@ -133,7 +133,7 @@ def grow_deployment(
     members: Sequence[Member] = (),
 ) -> Grown:
     """Expand the volume of `live`, or of each of its `members`. See `grow`."""
-    rights.refuse_old(live.version())
+    rbac.refuse_old(live.version())
     facts = live.look()
     member_facts = [member.gather_facts(facts) for member in members]
     grow_plan = _prepare(spec, facts, live, member_facts)
@@ -162,7 +162,7 @@ def _prepare(spec: Spec, facts: Facts, live: Deployment, members: Sequence[Facts
     growth = plan.decide(spec, objects.deployment(spec)["statefulset.yaml"], facts, template)
     if members:
         growth = plan.with_members(spec, growth, members)
-    rights.refuse_unallowed(live.missing(plan.rights(spec, growth)), facts.commands)
+    rbac.refuse_unallowed(live.missing(plan.rights(spec, growth)), facts.commands)
     return growth
 
 

@@ -10,10 +10,10 @@ from typing import BinaryIO
 from msgspec import Struct
 
 from sturdis.access import system
-from sturdis.access.local import clock, running
+from sturdis.access.connect.server import at_address
+from sturdis.access.local import clock, server_registry
 from sturdis.access.local.process import RUN_MODULE
-from sturdis.access.local.running import UpProcess
-from sturdis.access.reach.server import at_address
+from sturdis.access.local.server_registry import UpProcess
 from sturdis.access.redis import client
 from sturdis.errors import OutputError, SturdisError, UsageError
 from sturdis.model import address as addresses
@@ -45,7 +45,7 @@ def log_file() -> Path:
     Raises:
         OSError: There is no folder for it.
     """
-    return running.state_folder() / "up.log"
+    return server_registry.state_folder() / "up.log"
 
 
 def _open_own_log() -> BinaryIO:
@@ -113,7 +113,7 @@ def _when_ready(
     process: subprocess.Popen[bytes], log: Path, log_offset: int
 ) -> UpServer | NotStarted:
     while process.poll() is None:
-        for candidate in running.processes():
+        for candidate in server_registry.processes():
             if candidate.pid == process.pid:
                 return candidate.up.at
         clock.sleep(EVERY)
@@ -132,12 +132,12 @@ def stop(address: str | None = None) -> UpServer | None:
         UsageError: `usage.address`, or `usage`: no `up` runs there.
         TargetError: `target.ambiguous`: several are running.
     """
-    processes = running.processes()
+    processes = server_registry.processes()
     if not processes and address is None:
         return None
     process = _process_at(address, processes)
     os.kill(process.pid, signal.SIGTERM)
-    while any(remaining.pid == process.pid for remaining in running.processes()):
+    while any(remaining.pid == process.pid for remaining in server_registry.processes()):
         clock.sleep(EVERY)
     clock.wait_for(lambda: _is_gone(process), AFTER_SERVER, every=EVERY)
     return process.up.at
@@ -192,7 +192,7 @@ class Status(Struct, frozen=True):
 
 def look() -> list[Status]:
     """Return the status of every running local server, ordered by port."""
-    return [_status(process.up.at) for process in running.processes()]
+    return [_status(process.up.at) for process in server_registry.processes()]
 
 
 def _status(server: UpServer) -> Status:

@@ -11,7 +11,15 @@ from typing import TYPE_CHECKING
 import platformdirs
 from msgspec.structs import replace
 
-from sturdis.access.local import archives, binaries, data_folder, ports, programs, running, signals
+from sturdis.access.local import (
+    archives,
+    binaries,
+    binary_records,
+    data_folder,
+    ports,
+    server_registry,
+    signals,
+)
 from sturdis.access.local.data_folder import DataFolder
 from sturdis.access.metrics.endpoint import MetricsEndpoint
 from sturdis.data.archive.keys import key_files, recipients
@@ -226,7 +234,7 @@ class Deployment:
                 f"  {chmod_command}"
             )
         try:
-            self.stack.enter_context(running.announced(entry))
+            self.stack.enter_context(server_registry.announced(entry))
         except OSError as error:
             notes.append(
                 "other commands cannot find this server automatically, so pass them its URL "
@@ -356,7 +364,7 @@ def _place(request: UpRequest, folder: DataFolder) -> ports.ProbeAddress:
         return adopted_address(folder, request)
     port = _claim_redis_port(request)
     listening = " ".join(ports.listening(request.bind))
-    socket = ports.private_socket(running.folder(), port) if request.password else ""
+    socket = ports.private_socket(server_registry.folder(), port) if request.password else ""
     setup = redis_conf.ServerSetup(folder=str(folder.path), bind=listening, port=port, password=request.password, socket=socket,
         archived=request.archive is not None,
     )  # fmt: skip
@@ -438,7 +446,7 @@ def choose_server(request: UpRequest, folder: DataFolder) -> Offer:
         ServerError: There is none, or not the one that wrote the data.
         FormatError: `format.newer`.
     """
-    programs.recall(folder.path)  # fail early if a newer version wrote the record
+    binary_records.recall(folder.path)  # fail early if a newer version wrote the record
     if folder.left_behind is not None:
         return adopted_offer(folder)
     data_folder.require_named_server(folder, request.server)
@@ -456,7 +464,7 @@ def remember(folder: DataFolder, offer: Offer) -> None:
     """Record in the data folder which server binary uses it."""
     folder.save_record(binaries.record(offer.server))
     if not folder.ephemeral:
-        programs.remember(folder.path, offer.server.path)
+        binary_records.remember(folder.path, offer.server.path)
 
 
 def _claim_redis_port(request: UpRequest) -> int:

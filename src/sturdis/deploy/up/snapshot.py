@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sturdis.access.local.data_folder import DataFolder
-from sturdis.access.local.survey import survey
-from sturdis.model.aof import forms, guard
+from sturdis.access.local.folder_scan import survey
+from sturdis.model.aof import guard, legacy_formats
 from sturdis.model.aof import manifest as manifests
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
 from sturdis.model.commands import PLAIN
@@ -40,14 +40,14 @@ def compare(folder: DataFolder, server: Server) -> str:
     if folder.ephemeral or folder.is_fresh:
         return ""
     contents = survey(folder.path)
-    if unloaded := forms.passed_over(contents):
+    if unloaded := legacy_formats.passed_over(contents):
         doctor_command = PLAIN.sturdis("doctor", "--data", contents.folder)
         return (
             f"a server was previously started without loading the data in {unloaded.name}. "
             "Inspect it:\n"
             f"  {doctor_command}"
         )
-    note = forms.newer_beside(contents)
+    note = legacy_formats.newer_beside(contents)
     if not note or contents.newest is None or not contents.newest.is_snapshot:
         return note
     try:
@@ -62,7 +62,7 @@ def compare(folder: DataFolder, server: Server) -> str:
     if aof_digest is None or snapshot_digest is None:
         return note
     if aof_digest != snapshot_digest:
-        raise forms.newer_snapshot(contents, contents.newest)
+        raise legacy_formats.newer_snapshot(contents, contents.newest)
     return ""
 
 
@@ -89,12 +89,12 @@ def _linked_snapshot(snapshot: Path, copy: Path) -> Path:
 
 def _digest(server: Server, folder: Path, appendonly: str) -> Reply:
     """Load a folder and return the digest of its non-expiring keys; None if loading fails."""
-    from sturdis.access import scratch
+    from sturdis.access import temp_server
 
     settings = ("--appendonly", appendonly, *SETTINGS)
     with (
-        suppress(scratch.EndedError),
-        scratch.serving(server.path, folder, settings) as (link, _at),
+        suppress(temp_server.EndedError),
+        temp_server.serving(server.path, folder, settings) as (link, _at),
     ):
         _remove_expiring(link)
         digest = link.call("DEBUG", "DIGEST")

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
-from sturdis.access.kubernetes.troubles import container_statuses
+from sturdis.access.kubernetes.pod_problems import container_statuses
 from sturdis.access.redis.client import Link
 from sturdis.drill.cluster import hooks as cluster_hooks
 from sturdis.drill.cluster.hooks import Command, NodeServer

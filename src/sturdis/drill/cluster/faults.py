@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
-from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.rbac import Right
 from sturdis.drill import fault_options
 from sturdis.drill.cluster.deployment import BrokenDeployment
 from sturdis.drill.cluster.undo import LastInfo, wait_until_back
@@ -21,7 +21,7 @@ from sturdis.drill.scenario import Figures
 from sturdis.drill.stage import QUEUES
 from sturdis.drill.undo import SetPodConfiguration, TakeOffTaint
 from sturdis.errors import DrillError
-from sturdis.health.doctor.judge import nodes
+from sturdis.health.doctor.rules import nodes
 from sturdis.model.manifests import NODE, POD, Manifest, Ref
 from sturdis.model.servers import REDIS_PORT
 

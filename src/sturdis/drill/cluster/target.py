@@ -8,9 +8,9 @@ from functools import cached_property
 from pathlib import Path
 
 from sturdis.access.kubernetes import pod as kubernetes_pod
-from sturdis.access.kubernetes import rights
+from sturdis.access.kubernetes import rbac
 from sturdis.access.kubernetes.api import Cluster, connect
-from sturdis.access.kubernetes.rights import Right
+from sturdis.access.kubernetes.rbac import Right
 from sturdis.access.redis.client import Link
 from sturdis.drill import scenario as scenarios
 from sturdis.drill.cluster import deployment
@@ -165,7 +165,7 @@ class ClusterDrillTarget:
         make_fault = fault or functools.partial(FAULTS[type(options)], options)
         self.require_drill_labels(run.scenario)
         required = needed_rights(run.scenario, self.spec)
-        rights.refuse_unallowed(
+        rbac.refuse_unallowed(
             self.cluster.find_missing_permissions(required), self.cluster.commands
         )
         with (

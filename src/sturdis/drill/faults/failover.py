@@ -14,8 +14,8 @@ from msgspec import structs
 from sturdis.deploy.up.sentinel import layout
 from sturdis.drill import fault_options, journal
 from sturdis.drill.events import Event, Killed, Served
-from sturdis.drill.faults.deployed import Deployed
 from sturdis.drill.faults.rig_fault import RECENT, RigFault, jobs_in, require
+from sturdis.drill.faults.sentinel_deployment import Deployed
 from sturdis.drill.local.bare import Workshop
 from sturdis.drill.local.rig import Rig
 from sturdis.drill.local.server import CLOCK

@@ -14,8 +14,8 @@ from sturdis.access.redis.client import Link
 from sturdis.deploy.up.sentinel import layout
 from sturdis.drill import fault_options
 from sturdis.drill.events import Event
-from sturdis.drill.faults.deployed import WITHIN, Deployed
 from sturdis.drill.faults.rig_fault import RigFault, require
+from sturdis.drill.faults.sentinel_deployment import WITHIN, Deployed
 from sturdis.drill.local.bare import BareServer, Workshop
 from sturdis.errors import SturdisError
 from sturdis.model import replies

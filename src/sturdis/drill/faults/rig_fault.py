@@ -23,7 +23,7 @@ from sturdis.drill.local.rig import Rig, RigPlan, not_served
 from sturdis.drill.local.server import CLOCK
 from sturdis.drill.scenario import Figures
 from sturdis.errors import DataError, DrillError, TargetError
-from sturdis.health.doctor.mend.heal import WriteState
+from sturdis.health.doctor.fixes.heal import WriteState
 from sturdis.model.address import Address, Sentinels
 from sturdis.model.aof import guard
 from sturdis.model.aof.resp import EXEC

@@ -25,7 +25,7 @@ from sturdis.drill.local.server import CLOCK, LocalServer
 from sturdis.drill.local.shim import Shim
 from sturdis.drill.undo import EndProcess, RemoveCgroup, ResumeProcess, Unmount
 from sturdis.errors import DrillError, SturdisError
-from sturdis.health.doctor.mend.heal import HealTarget
+from sturdis.health.doctor.fixes.heal import HealTarget
 from sturdis.model import servers
 from sturdis.model.address import Address
 from sturdis.model.aof import guard, manifest

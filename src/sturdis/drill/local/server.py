@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from sturdis.access.local import clock, data_folder, running, survey
+from sturdis.access.local import clock, data_folder, folder_scan, server_registry
 from sturdis.access.local.data_folder import Holder
 from sturdis.access.redis.client import Link
 from sturdis.access.redis.reconnecting import ReconnectingLink
@@ -256,10 +256,10 @@ def server_of_up(address: Address) -> int | None:
     Return None if there is no such local server, or if the process is not listening on the port.
     The registry may be shared with another container, whose PIDs are not valid here.
     """
-    for instance in running.find():
+    for instance in server_registry.find():
         if instance.at.drills and address.points_to(instance.at.host, instance.at.port):
             pid = _last_server(Path(instance.at.data))
-            if pid is not None and survey.listens(pid, instance.at.port):
+            if pid is not None and folder_scan.listens(pid, instance.at.port):
                 return pid
     return None
 

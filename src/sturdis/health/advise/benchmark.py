@@ -7,12 +7,12 @@ import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from sturdis.access import scratch
+from sturdis.access import temp_server
 from sturdis.access.local import binaries, process
 from sturdis.access.redis.client import Link, ask
-from sturdis.access.scratch import EndedError
+from sturdis.access.temp_server import EndedError
 from sturdis.errors import ServerError
-from sturdis.health.advise.room import Benchmark
+from sturdis.health.advise.resource_headroom import Benchmark
 from sturdis.model import servers
 from sturdis.model.address import Address
 from sturdis.model.replies import count, parse, text
@@ -55,7 +55,7 @@ def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
     with tempfile.TemporaryDirectory(prefix="sturdis-advise-") as name:
         folder = Path(name)
         try:
-            with scratch.serving(server.path, folder, settings) as (temp_conn, address):
+            with temp_server.serving(server.path, folder, settings) as (temp_conn, address):
                 return _measure(
                     link=temp_conn,
                     address=address,

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.advise.room import Room
+from sturdis.health.advise.resource_headroom import Room
 from sturdis.health.advise.tuning import Tip
 from sturdis.health.advise.workload import CommandUse, Workload
 

@@ -7,14 +7,14 @@ from functools import partial
 
 from msgspec import Struct
 
-from sturdis.access.reach.server import Reached, reach
+from sturdis.access.connect.server import Reached, reach
 from sturdis.access.redis.client import Link, RefusedError
 from sturdis.errors import TargetError
 from sturdis.health.advise import benchmark as benchmarks
-from sturdis.health.advise import cluster, moves, observe, room, tuning
-from sturdis.health.advise.moves import Verdict
+from sturdis.health.advise import cluster, observe, resource_headroom, scaling, tuning
 from sturdis.health.advise.observe import Observed
-from sturdis.health.advise.room import DOWNTIME_SECONDS, Benchmark, Room
+from sturdis.health.advise.resource_headroom import DOWNTIME_SECONDS, Benchmark, Room
+from sturdis.health.advise.scaling import Verdict
 from sturdis.health.advise.tuning import Tip
 from sturdis.health.advise.workload import Workload, between
 from sturdis.health.verify.redis_target import RedisTarget
@@ -84,7 +84,9 @@ def advise(
     for master, observation in observations.items():
         workload = between(observation.first, observation.last)
         loads.append(workload)
-        headroom_by_master[_name(master)] = room.rooms(facts[master], workload, downtime, benchmark)
+        headroom_by_master[_name(master)] = resource_headroom.rooms(
+            facts[master], workload, downtime, benchmark
+        )
         tips[_name(master)] = tuning.tips(spec or Spec(), facts[master], workload)
     if connected_server.kind == "cluster":
         load = cluster.total_load(loads)
@@ -94,7 +96,7 @@ def advise(
     coverage = _coverage(connected_server, observations, failures)
     complete = coverage.is_complete
     is_replica = any(node.last.info.get("role") == "slave" for node in observations.values())
-    verdict = moves.judge(headroom, load, is_replica=is_replica, coverage=coverage)
+    verdict = scaling.judge(headroom, load, is_replica=is_replica, coverage=coverage)
     return Advice(
         target=connected_server.name,
         load=load,

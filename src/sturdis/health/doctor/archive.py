@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import clock
-from sturdis.access.reach.reached import Reached
 from sturdis.access.redis import client
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import keys, status
@@ -20,7 +20,7 @@ from sturdis.data.archive.stores.opening import is_bucket
 from sturdis.data.archive.stream.primary import lost_master
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis
-from sturdis.health.doctor.judge.advice import steps
+from sturdis.health.doctor.rules.advice import steps
 from sturdis.model import replies
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.expectations import Expectations
@@ -81,7 +81,7 @@ def with_deployed_archive(
 
     `stateful_set` is the live StatefulSet, used to detect which tool deploys configuration changes.
     """
-    from sturdis.access.kubernetes.troubles import container_statuses
+    from sturdis.access.kubernetes.pod_problems import container_statuses
     from sturdis.data.archive import deployed
 
     if not spec.archive.store:

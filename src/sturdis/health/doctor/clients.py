@@ -11,8 +11,8 @@ from msgspec import Struct
 
 from sturdis.health.doctor.diagnosis import OTHERWISE
 from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
-from sturdis.health.doctor.judge import advice
 from sturdis.health.doctor.logs.kinds import Remedy
+from sturdis.health.doctor.rules import advice
 
 UNKNOWN = "unknown"
 OTHER = "other"

@@ -8,9 +8,9 @@ from functools import cached_property
 import msgspec
 from msgspec import Struct
 
-from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes.pod_problems import DeploymentState
+from sturdis.health.doctor.duplicate_jobs import Twins
 from sturdis.health.doctor.history import History
-from sturdis.health.doctor.twins import Twins
 from sturdis.model import replies
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.expectations import Expectation

@@ -7,13 +7,13 @@ from typing import TypeVar
 
 from msgspec import structs
 
-from sturdis.access.reach.reached import Reached
+from sturdis.access.connect.connected_server import Reached
 from sturdis.errors import AccessError, DataError, TargetError
 from sturdis.health.doctor.diagnosis import Diagnoses, QueueState, ranked
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.doctor.judge.server import RunningServer
 from sturdis.health.doctor.observe import server as observe_server
 from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.doctor.rules.server import RunningServer
 from sturdis.health.verify.masters import (
     OF_THE_CLUSTER,
     commands_for,

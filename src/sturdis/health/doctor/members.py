@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from sturdis.access.local import data_folder, holdings, members
+from sturdis.access.local import data_folder, members, replication_position
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.model.aof import election
 from sturdis.model.aof.election import Holding
@@ -16,7 +16,7 @@ PUT_BACK = "docs/repair.md#jobs-that-only-a-copy-has"
 
 def examine(group: Path) -> Diagnoses:
     """Report each server's data and any problems for the deployment in `group`."""
-    contents = [holdings.read(group / name) for name in members.SERVERS]
+    contents = [replication_position.read(group / name) for name in members.SERVERS]
     notes = members.describe(contents).splitlines()
     unavailable = [
         Unseen(member_data.problem, ("files",))
@@ -50,7 +50,7 @@ def _without_files(group: Path) -> Iterator[Diagnosis]:
     """Yield the running servers whose append-only file was deleted."""
     for name in members.SERVERS:
         if data_folder.is_served(group / name) and (
-            deleted_path := holdings.deleted_file(group / name)
+            deleted_path := replication_position.deleted_file(group / name)
         ):
             port = members.port_of(group / name)
             rewrite_command = PLAIN.sturdis(

@@ -8,27 +8,27 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
-from sturdis.access.kubernetes import progress, rights
+from sturdis.access.connect.server import Reached, enter, locate, reach
+from sturdis.access.kubernetes import progress, rbac
+from sturdis.access.kubernetes.pod_problems import DeploymentState, troubles
 from sturdis.access.kubernetes.progress import Progress
-from sturdis.access.kubernetes.rights import Right
-from sturdis.access.kubernetes.troubles import DeploymentState, troubles
+from sturdis.access.kubernetes.rbac import Right
 from sturdis.access.local import data_folder
-from sturdis.access.reach.server import Reached, enter, locate, reach
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import TargetError, UsageError
 from sturdis.health.doctor import explain, masters, members, unreadable
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept, ids_of, ranked
 from sturdis.health.doctor.facts import NOT_SAMPLED, DeploymentFacts, ServerActivity
-from sturdis.health.doctor.judge import expected, jobs, nodes, restarts, timeline, vitals
-from sturdis.health.doctor.judge import pod as doctor_pod
-from sturdis.health.doctor.judge import server as doctor_server
-from sturdis.health.doctor.judge.data import DataFiles
-from sturdis.health.doctor.judge.nodes import NodeOffPlan
-from sturdis.health.doctor.judge.server import RunningServer
-from sturdis.health.doctor.mend.heal import Healed, HealPlan, HealTarget, heal_server
+from sturdis.health.doctor.fixes.heal import Healed, HealPlan, HealTarget, heal_server
 from sturdis.health.doctor.observe import files as observe_files
 from sturdis.health.doctor.observe import server as observe_server
 from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.doctor.rules import jobs, nodes, queue_rules, restarts, timeline, vitals
+from sturdis.health.doctor.rules import pod as doctor_pod
+from sturdis.health.doctor.rules import server as doctor_server
+from sturdis.health.doctor.rules.data import DataFiles
+from sturdis.health.doctor.rules.nodes import NodeOffPlan
+from sturdis.health.doctor.rules.server import RunningServer
 from sturdis.health.verify import checks
 from sturdis.health.verify.masters import merge_reports
 from sturdis.model import ignore as ignoring
@@ -46,9 +46,9 @@ from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
     from sturdis.access.kubernetes.api import Cluster
-    from sturdis.health.doctor.mend.append_only import SwitchOnPlan
-    from sturdis.health.doctor.mend.cleanup import CleanupPlan, Freed
-    from sturdis.health.doctor.mend.switch_on import SwitchedOn
+    from sturdis.health.doctor.fixes.aof_activation import SwitchedOn
+    from sturdis.health.doctor.fixes.append_only import SwitchOnPlan
+    from sturdis.health.doctor.fixes.cleanup import CleanupPlan, Freed
     from sturdis.model.bullmq.coverage import Coverage
 
 logger = Logger(__name__)
@@ -68,7 +68,7 @@ class PlanOnly(Exception):  # noqa: N818  no error
 
 def judge(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
     """Return a Kubernetes deployment's problems, most severe first."""
-    activity = expected.attach(deployment.activity, expectations.parse(spec.expect))
+    activity = queue_rules.attach(deployment.activity, expectations.parse(spec.expect))
     deployment = replace(deployment, activity=activity)
     objects = (Unseen(gap.reason, ("cluster",)) for gap in deployment.unseen)
     unavailable = (*objects, *_unseen(spec, deployment, is_lost=_is_lost(deployment)))
@@ -81,7 +81,7 @@ def judge(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
 def judge_server(spec: Spec, deployment: RunningServer) -> Diagnoses:
     """Return a running server's problems, most severe first."""
     facts = deployment.server
-    activity = expected.attach(deployment.activity, expectations.parse(spec.expect))
+    activity = queue_rules.attach(deployment.activity, expectations.parse(spec.expect))
     diagnoses = (
         *doctor_server.of_files(deployment.files, facts.commands),
         *doctor_server.diagnose_cut_writes(facts, deployment.files, deployment.log),
@@ -448,8 +448,8 @@ def switch_on(
         DataError: Another server runs in its folder, or the disk has no room.
         SturdisError: As for `heal`.
     """
-    from sturdis.health.doctor.mend.switch_on import SwitchedOn
-    from sturdis.health.doctor.mend.switch_on import switch_on as turn_on
+    from sturdis.health.doctor.fixes.aof_activation import SwitchedOn
+    from sturdis.health.doctor.fixes.aof_activation import switch_on as turn_on
 
     def repair(node: Reached) -> SwitchedOn:
         return turn_on(node.address, node.name, node.commands, agree, done)
@@ -493,7 +493,7 @@ def free_memory(
     Raises:
         SturdisError: As for `heal`.
     """
-    from sturdis.health.doctor.mend import cleanup
+    from sturdis.health.doctor.fixes import cleanup
 
     def repair(node: Reached) -> "Freed":
         return cleanup.free_memory(
@@ -564,7 +564,7 @@ def declare_off(
             node_info, facts, seconds, clients_hang=bool(lost_node_notice(resolved_spec))
         )
         missing = cluster.find_missing_permissions(nodes.rights(resolved_spec.namespace))
-        rights.refuse_unallowed(missing, cluster.commands)
+        rbac.refuse_unallowed(missing, cluster.commands)
         agree(plan)
         start = time.monotonic()
         if not plan.is_declared:
@@ -629,7 +629,7 @@ def declare_returned(
         if not nodes.returned(observe_cluster.find_node(cluster, node), cluster.commands):
             return False
         missing = cluster.find_missing_permissions([Right("patch", NODE, "")])
-        rights.refuse_unallowed(missing, cluster.commands)
+        rbac.refuse_unallowed(missing, cluster.commands)
         if not dry_run:
             observe_cluster.remove_taint(cluster, node)
         return True

@@ -3,8 +3,8 @@
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import TargetError
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, ranked
-from sturdis.health.doctor.judge import refusals
-from sturdis.health.doctor.judge.server import diagnose_check, diagnose_quota
+from sturdis.health.doctor.rules import client_errors
+from sturdis.health.doctor.rules.server import diagnose_check, diagnose_quota
 from sturdis.health.verify.checks import CHECKS
 from sturdis.health.verify.nearly_full import NOT_READ, check_info
 from sturdis.model.facts import Unseen, not_searched
@@ -16,8 +16,8 @@ def diagnose_refusal(target: ResolvedTarget, error: TargetError) -> Diagnoses | 
     if error.code == "target.quota":
         problem = diagnose_quota(error.why)
         resource = "commands"
-    elif refusals.TOO_MANY_CLIENTS in error.why:
-        problem = refusals.diagnose_full(error.why, target.commands)
+    elif client_errors.TOO_MANY_CLIENTS in error.why:
+        problem = client_errors.diagnose_full(error.why, target.commands)
         resource = "a connection"
     else:
         return None

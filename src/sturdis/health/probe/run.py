@@ -9,12 +9,12 @@ from msgspec import Struct
 
 from sturdis import errors
 from sturdis.access.bullmq import queues, search
-from sturdis.access.reach.server import Reached, enter, locate, reach
+from sturdis.access.connect.server import Reached, enter, locate, reach
 from sturdis.access.redis.client import Link, RefusedError, ask, info
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import AccessError, ClusterError, TargetError
-from sturdis.health.probe import judge
-from sturdis.health.probe.judge import Sample, State, Verdict
+from sturdis.health.probe import evaluation
+from sturdis.health.probe.evaluation import Sample, State, Verdict
 from sturdis.model.bullmq import queues as bullmq
 from sturdis.model.bullmq import suggest
 from sturdis.model.bullmq.coverage import Coverage
@@ -111,7 +111,7 @@ def _probe(server: Reached, name: str, requested_queues: Sequence[Queue], second
                 result = search.search_briefly(conn)
                 coverage, existing = result.coverage, [snapshot.queue for snapshot in result.queues]
                 for queue in missing:
-                    verdicts[queue] = judge.missing(queue, suggest.nearest(queue, existing))
+                    verdicts[queue] = evaluation.missing(queue, suggest.nearest(queue, existing))
         for queue in set(requested_queues) - verdicts.keys():
             verdicts[queue] = Verdict(queue.base, State.UNKNOWN, masters.get_failure_reason(queue))
     replica_of = server.replica_of if server.kind == "replica" else ""
@@ -125,11 +125,13 @@ def _watch(
     initial_rejections = {name: _refusals(conn) for name, conn in masters.links.items()}
     started_at, pause = time.monotonic(), threading.Event()
     first = last = _sample_all(masters, requested_queues)
-    verdicts = {queue: judge.missing(queue) for queue, sample in first.items() if not sample.exists}
+    verdicts = {
+        queue: evaluation.missing(queue) for queue, sample in first.items() if not sample.exists
+    }
     while True:
         elapsed = time.monotonic() - started_at
         for queue, sample in last.items():
-            if queue not in verdicts and (why := judge.reason(first[queue], sample)):
+            if queue not in verdicts and (why := evaluation.reason(first[queue], sample)):
                 verdicts[queue] = Verdict(queue.base, State.TAKEN, why, exists=True)
         undecided = [queue for queue in last if queue not in verdicts]
         if not undecided or elapsed >= seconds:
@@ -145,7 +147,7 @@ def _watch(
                 if times > initial_rejections[name].get(why, 0)
             }
             for queue in node_queues:
-                verdicts[queue] = judge.conclude(
+                verdicts[queue] = evaluation.conclude(
                     queue.base, last[queue], new_rejections, elapsed, is_stale=is_stale
                 )
     return verdicts
@@ -202,5 +204,5 @@ def _refusals(conn: Link) -> Mapping[str, int]:
     fields = info(conn, "errorstats")
     if isinstance(fields, Unseen):
         return {}
-    counts = {name: fields.get(f"errorstat_{name}", "") for name in judge.REFUSALS}
+    counts = {name: fields.get(f"errorstat_{name}", "") for name in evaluation.REFUSALS}
     return {name: int(value.removeprefix("count=")) for name, value in counts.items() if value}

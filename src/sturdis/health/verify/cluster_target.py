@@ -8,13 +8,13 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.known_queues import KnownQueues
+from sturdis.access.connect.pod import ReachedPod
+from sturdis.access.connect.sentinel_pods import Serving
 from sturdis.access.kubernetes import errors, longhorn, open_transaction
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.port_forward import PortForward
 from sturdis.access.metrics import http
-from sturdis.access.reach.pod import ReachedPod
-from sturdis.access.reach.sentinel_pods import Serving
 from sturdis.errors import AccessError, ClusterError, TargetError
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.health.verify.restart import RestartPlan, restart_server

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from sturdis.access.local import survey
+from sturdis.access.local import folder_scan
 from sturdis.access.local.ports import LOOPBACK
 from sturdis.access.local.server_conf import reads
 from sturdis.access.redis import client
@@ -29,7 +29,7 @@ def find_neighbours(
         login: Its address and password. The password is also tried on servers of the same OS user.
     """
     try:
-        in_folder, hidden = survey.servers_on(Path(config["dir"]))
+        in_folder, hidden = folder_scan.servers_on(Path(config["dir"]))
     except OSError as error:
         return NotVisible(f"{config['dir']}: {error.strerror}")
     if inaccessible_pids := [str(pid) for pid in hidden if pid != server]:
@@ -41,21 +41,21 @@ def find_neighbours(
     local_login = replace(login, path="", tls=None, db=0, password_offered=True)
 
     def inspect(pid: int) -> Neighbour:
-        is_same_user = survey.owner(pid) == survey.owner(server)
+        is_same_user = folder_scan.owner(pid) == folder_scan.owner(server)
         return _neighbour(
             pid, our_files, file, local_login if is_same_user else local_login.without_login()
         )
 
     neighbours = [inspect(pid) for pid in in_folder if pid != server]
     if file:  # a server in another folder counts only if it reads the same configuration file
-        other_pids = (pid for pid in survey.all_servers() if pid not in {server, *in_folder})
+        other_pids = (pid for pid in folder_scan.all_servers() if pid not in {server, *in_folder})
         neighbours += [other for other in map(inspect, other_pids) if other.reads_config]
     return tuple(neighbours)
 
 
 def _neighbour(pid: int, our_files: set[str], file: str, login: Address) -> Neighbour:
     try:
-        process = survey.describe(pid)
+        process = folder_scan.describe(pid)
     except OSError:
         return Neighbour(pid, "", None)
     their_settings = None

@@ -7,9 +7,9 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from sturdis.access.reach.command import call
-from sturdis.access.reach.command import reach_as_released as reach
-from sturdis.access.reach.server import Reached, enter, locate
+from sturdis.access.connect.command import call
+from sturdis.access.connect.command import reach_as_released as reach
+from sturdis.access.connect.server import Reached, enter, locate
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import AccessError, TargetError
 from sturdis.health.verify import checks, masters, nearly_full, restart

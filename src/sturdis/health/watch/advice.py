@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from sturdis.health.doctor.judge.advice import steps
+from sturdis.health.doctor.rules.advice import steps
 from sturdis.text.pasteable import advice_steps
 
 

@@ -7,12 +7,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.judge.advice import queue_task
+from sturdis.health.doctor.rules.advice import queue_task
+from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
 from sturdis.health.watch.history import Figures
-from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN
 from sturdis.health.watch.notices import key_of
 from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.stats.tally import MAX_NAMES
+from sturdis.health.watch.stats.event_counts import MAX_NAMES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity

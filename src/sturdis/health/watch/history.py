@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 from sturdis.errors import OutputError
 from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.watch.activity import QueueActivity
-from sturdis.health.watch.judge.events import Baseline, QueueMark
+from sturdis.health.watch.alerting.events import Baseline, QueueMark
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.rounds import Round
 from sturdis.model import formats

@@ -13,7 +13,7 @@ from msgspec import Struct
 from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
-from sturdis.health.doctor.judge.refusals import STOPS_WRITES
+from sturdis.health.doctor.rules.client_errors import STOPS_WRITES
 from sturdis.health.watch.activity import AffectedJobs, QueueActivity
 from sturdis.model.facts import Unseen
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.reach.server import enter, locate
+from sturdis.access.connect.server import enter, locate
 from sturdis.access.redis.bounded import BoundedSocket
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.keys import in_advice
@@ -22,8 +22,7 @@ from sturdis.health.doctor.observe.routine import Routine
 from sturdis.health.doctor.run import doctor
 from sturdis.health.watch import digest
 from sturdis.health.watch.activity import QueueActivity
-from sturdis.health.watch.history import Figures, History, Memory, figures_of, memory_of
-from sturdis.health.watch.judge import (
+from sturdis.health.watch.alerting import (
     auto_restores,
     counters,
     events,
@@ -34,6 +33,7 @@ from sturdis.health.watch.judge import (
     tracking,
     visibility,
 )
+from sturdis.health.watch.history import Figures, History, Memory, figures_of, memory_of
 from sturdis.health.watch.notices import Notice, is_alarm, urgency
 from sturdis.health.watch.notify.delivery import Destination, Webhook
 from sturdis.health.watch.notify.dispatch import Deployment, Dispatcher

@@ -9,11 +9,11 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from sturdis.errors import DataError, OutputError
+from sturdis.health.watch.alerting.counters import Rises
+from sturdis.health.watch.alerting.events import Baseline
+from sturdis.health.watch.alerting.tracking import Tracked
+from sturdis.health.watch.alerting.visibility import Visibility
 from sturdis.health.watch.digest import Digest
-from sturdis.health.watch.judge.counters import Rises
-from sturdis.health.watch.judge.events import Baseline
-from sturdis.health.watch.judge.tracking import Tracked
-from sturdis.health.watch.judge.visibility import Visibility
 from sturdis.health.watch.notices import Notice
 from sturdis.model import formats
 from sturdis.model.target import UpServer
@@ -55,7 +55,7 @@ def default_folder(target: str) -> Path:
     Raises:
         DataError: `data.not_writable`.
     """
-    from sturdis.access.local.running import state_folder
+    from sturdis.access.local.server_registry import state_folder
 
     try:
         return state_folder() / "watch" / hashlib.sha256(target.encode()).hexdigest()[:16]

@@ -13,7 +13,7 @@ from functools import cache
 from typing import Any
 
 from sturdis.model import servers
-from sturdis.model.rdb import layouts, newer, records
+from sturdis.model.rdb import layouts, newer_formats, records
 from sturdis.model.rdb.records import CHECKSUM_BYTES, Data, Record, RecordError, UnknownTypeError
 
 _COMMANDS = re.compile(rb"\*2\r\n\$6\r\nSELECT\r\n")
@@ -172,7 +172,7 @@ def _verify_records(data: Data, format_: servers.Format) -> Verdict:
     """Check an RDB whose checksum is absent or wrong."""
     checksum = Checksum.WRONG if is_stored(data) else Checksum.ABSENT
     presumed_end = _end_without_checksum(data) or len(data)
-    unchecked = newer.by_format(format_)
+    unchecked = newer_formats.by_format(format_)
     try:
         end = find_end(data)
     except RecordError as error:
@@ -182,7 +182,7 @@ def _verify_records(data: Data, format_: servers.Format) -> Verdict:
             return Verdict(format_, Checksum.WRONG, len(data), str(error))
         if checksum is Checksum.WRONG:
             return Verdict(format_, checksum, len(data), _MISMATCH)
-        unchecked = newer.by_records(data, [error], has_checksum=False) or str(error)
+        unchecked = newer_formats.by_records(data, [error], has_checksum=False) or str(error)
         return Verdict(format_, checksum, presumed_end, unchecked=unchecked)
     if not layouts.has_checksum(format_) or not any(data[end - CHECKSUM_BYTES : end]):
         return Verdict(format_, Checksum.ABSENT, end)
@@ -199,14 +199,14 @@ def find_newer(data: Data, verdict: Verdict) -> str:
     """Describe what a newer server wrote in an intact RDB, or return "". 10 s for 1 GB."""
     if not verdict.intact:
         return ""
-    if reason := newer.by_format(verdict.format):
+    if reason := newer_formats.by_format(verdict.format):
         return reason
     try:
         _read_to_end(data)
     except UnknownTypeError as error:
         if verdict.checksum is Checksum.RIGHT:
-            return newer.describe(error)
-        return newer.by_records(data, [error], has_checksum=False)
+            return newer_formats.describe(error)
+        return newer_formats.by_records(data, [error], has_checksum=False)
     except RecordError:
         pass
     return ""

@@ -6,7 +6,15 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 
 from sturdis.model import servers
-from sturdis.model.rdb import checksum, databases, layouts, lookalikes, newer, placement, records
+from sturdis.model.rdb import (
+    checksum,
+    databases,
+    layouts,
+    lookalikes,
+    newer_formats,
+    placement,
+    records,
+)
 from sturdis.model.rdb.databases import Database, Run, keys
 from sturdis.model.rdb.duplicates import drop_duplicates
 from sturdis.model.rdb.lookalikes import Lookalikes
@@ -93,8 +101,8 @@ def salvage(data: Data) -> Salvage:
         head=tuple(parts.head),
         tail=tuple(parts.tail),
         end=parts.end,
-        newer=newer.by_format(file_format)
-        or newer.by_records(data, parts.unknown, has_checksum=checksum.is_stored(data)),
+        newer=newer_formats.by_format(file_format)
+        or newer_formats.by_records(data, parts.unknown, has_checksum=checksum.is_stored(data)),
         doubtful=tuple(stretch for stretch in doubtful if stretch.runs),
         possible_fields=len(fields),
         lost_first_keys=parts.lost_first_keys,

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from sturdis.model.rdb import checksum, damage, lookalikes, newer, records, values
+from sturdis.model.rdb import checksum, damage, lookalikes, newer_formats, records, values
 from sturdis.model.rdb.records import Data, Reader, Record, RecordError, UnknownTypeError
 
 
@@ -166,7 +166,7 @@ def _unknown_records(reader: Reader, start: int, end: int) -> Iterator[UnknownTy
             while offset < end:
                 offset = _read_valid(reader, offset).end
         except UnknownTypeError as error:
-            if newer.has_text_key(reader.data, error.type_at):
+            if newer_formats.has_text_key(reader.data, error.type_at):
                 yield error
         except RecordError:
             pass

@@ -14,7 +14,9 @@ from msgspec import Meta
 
 from sturdis.model.spec.archive import Archive as Archive
 from sturdis.model.spec.failover import Failover
-from sturdis.model.spec.forms import (
+from sturdis.model.spec.gitops import GitOps as GitOps
+from sturdis.model.spec.proxy import Proxy
+from sturdis.model.spec.value_types import (
     DNS_LABEL,
     LABEL_VALUE,
     QUEUE_NAME,
@@ -28,9 +30,7 @@ from sturdis.model.spec.forms import (
     StorageClass,
     Subdomain,
 )
-from sturdis.model.spec.forms import Section as Section
-from sturdis.model.spec.gitops import GitOps as GitOps
-from sturdis.model.spec.proxy import Proxy
+from sturdis.model.spec.value_types import Section as Section
 from sturdis.model.spec.watch import Watch
 from sturdis.text import units
 

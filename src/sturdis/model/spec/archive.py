@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from sturdis.model.spec.forms import (
+from sturdis.model.spec.value_types import (
     AGE_RECIPIENT,
     BUCKET_ADDRESS,
     DNS_LABEL,

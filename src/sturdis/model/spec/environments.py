@@ -15,7 +15,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from sturdis.model import formats
 from sturdis.model import spec as specs
-from sturdis.model.spec import Section, Spec, document, forms
+from sturdis.model.spec import Section, Spec, document, value_types
 from sturdis.model.spec.yaml_lines import Path, Text
 
 Tree = Mapping[str, Any]
@@ -215,7 +215,7 @@ def _without(tree: Tree, key: str) -> dict[str, Any]:
 @cache
 def whole() -> type[msgspec.Struct]:
     """Return the type of a sturdis.yaml: a spec with environments and a format version."""
-    name = Annotated[str, Meta(pattern=forms.DNS_LABEL)]
+    name = Annotated[str, Meta(pattern=value_types.DNS_LABEL)]
     by_name = GenericAlias(dict, (name, _overlay_of(Spec)))
     description = Meta(description=DESCRIPTION, extra_json_schema={"default": DEFAULTS})
     version = Meta(ge=formats.FIRST, le=formats.FIRST, description=_FORMAT_DESCRIPTION)

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from sturdis.model.spec.forms import Section
+from sturdis.model.spec.value_types import Section
 
 
 class Failover(Section, frozen=True):

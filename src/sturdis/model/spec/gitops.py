@@ -5,7 +5,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from sturdis.model.spec.forms import DNS_LABEL, ONE_WORD, Section, Subdomain
+from sturdis.model.spec.value_types import DNS_LABEL, ONE_WORD, Section, Subdomain
 
 
 class GitOps(Section, frozen=True):

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from sturdis.model.spec.forms import Image, Section
+from sturdis.model.spec.value_types import Image, Section
 
 
 class Proxy(Section, frozen=True):

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from sturdis import errors
-from sturdis.model.spec import Spec, environments, forms, yaml_lines
+from sturdis.model.spec import Spec, environments, value_types, yaml_lines
 from sturdis.model.spec.yaml_lines import Path, Problem, Text
 from sturdis.text import units
 
@@ -33,23 +33,23 @@ MOST_PROBLEMS = 20
 """Maximum number of problems in one error message."""
 
 EXPECTED: Mapping[str, str] = {
-    forms.SHORT_NAME: "up to 52 lowercase letters, digits and hyphens, starting with a letter",
-    forms.DNS_LABEL: "up to 63 lowercase letters, digits and hyphens, with no hyphen at the start "
+    value_types.SHORT_NAME: "up to 52 lowercase letters, digits and hyphens, starting with a letter",
+    value_types.DNS_LABEL: "up to 63 lowercase letters, digits and hyphens, with no hyphen at the start "
     "or end",
-    forms.DNS_SUBDOMAIN: "lowercase letters, digits, hyphens and dots, as in Kubernetes names",
-    forms.SUBDOMAIN_OR_EMPTY: "lowercase letters, digits, hyphens and dots, or an empty string",
-    forms.IMAGE_REFERENCE: "an image such as redis:8.2.10, optionally prefixed with a registry",
-    forms.QUEUE_NAME: "a queue name without a colon, which BullMQ does not allow",
-    forms.DISPLAY_NAME: "letters, digits, spaces and - . _ / : ( ), starting with a letter or "
+    value_types.DNS_SUBDOMAIN: "lowercase letters, digits, hyphens and dots, as in Kubernetes names",
+    value_types.SUBDOMAIN_OR_EMPTY: "lowercase letters, digits, hyphens and dots, or an empty string",
+    value_types.IMAGE_REFERENCE: "an image such as redis:8.2.10, optionally prefixed with a registry",
+    value_types.QUEUE_NAME: "a queue name without a colon, which BullMQ does not allow",
+    value_types.DISPLAY_NAME: "letters, digits, spaces and - . _ / : ( ), starting with a letter or "
     "digit",
-    forms.ONE_WORD: "printable ASCII characters without spaces",
-    forms.CPU: "a CPU amount such as 250m, 0.5 or 2",
-    forms.QUALIFIED_NAME: "a label key such as team or example.com/team",
-    forms.LABEL_VALUE: "up to 63 letters, digits, hyphens, dots and underscores",
-    forms.DURATION: "a duration such as 90s, 1h30m or 30d",
-    forms.BUCKET_ADDRESS: "a backup location such as s3://BUCKET/PREFIX",
-    forms.AGE_RECIPIENT: "a public key (age1…), as printed by `age-keygen -y FILE`",
-    forms.WEB_ADDRESS: "a URL such as https://example.com/operations, without a #",
+    value_types.ONE_WORD: "printable ASCII characters without spaces",
+    value_types.CPU: "a CPU amount such as 250m, 0.5 or 2",
+    value_types.QUALIFIED_NAME: "a label key such as team or example.com/team",
+    value_types.LABEL_VALUE: "up to 63 letters, digits, hyphens, dots and underscores",
+    value_types.DURATION: "a duration such as 90s, 1h30m or 30d",
+    value_types.BUCKET_ADDRESS: "a backup location such as s3://BUCKET/PREFIX",
+    value_types.AGE_RECIPIENT: "a public key (age1…), as printed by `age-keygen -y FILE`",
+    value_types.WEB_ADDRESS: "a URL such as https://example.com/operations, without a #",
 }
 """The description of each pattern, for error messages."""
 
@@ -138,7 +138,7 @@ def _wrong_value(data: object, path: Path, error: Any) -> str:
         missing = "keys, or {}" if expected_types == ["object"] else "a value"
         return f"the value is empty; add {missing}, or remove the key"
     if path[-1:] in SECRETS:  # it may be the password itself
-        return f"not a valid Secret name; expected {EXPECTED[forms.DNS_SUBDOMAIN]}"
+        return f"not a valid Secret name; expected {EXPECTED[value_types.DNS_SUBDOMAIN]}"
     if isinstance(value, bool):
         hint = "YAML reads an unquoted yes, no, on or off as a boolean, so put it in quotes"
         return f"{_message(error, value)}; {hint}"

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from sturdis.model.spec.forms import DISPLAY_NAME, DURATION, WEB_ADDRESS, Section, Subdomain
+from sturdis.model.spec.value_types import DISPLAY_NAME, DURATION, WEB_ADDRESS, Section, Subdomain
 
 
 class Watch(Section, frozen=True):

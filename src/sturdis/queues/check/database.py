@@ -18,8 +18,8 @@ from sturdis.access.redis.client import Link, NoRoomError, ask, steps
 from sturdis.model.bullmq import invariants, layout
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot, holding, unfinished
 from sturdis.model.replies import count
+from sturdis.queues.check import job_references as check_links
 from sturdis.queues.check import jobs as check_jobs
-from sturdis.queues.check import links as check_links
 from sturdis.queues.check.index import Finding, Index, Topic
 from sturdis.queues.check.keys import Census
 from sturdis.queues.check.states import CheckedQueue

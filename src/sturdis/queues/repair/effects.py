@@ -7,7 +7,7 @@ from sturdis.access.redis import keyspace
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.problems import Kind, Problem
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
-from sturdis.queues.check import links as check_links
+from sturdis.queues.check import job_references as check_links
 from sturdis.queues.check.index import BATCH, Finding
 from sturdis.queues.check.keys import EXAMPLES
 from sturdis.queues.check.report import to_problem

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
-from sturdis.access.bullmq import queues, reader, releases, scripts
+from sturdis.access.bullmq import queues, reader, scripts, version_detection
 from sturdis.access.bullmq.export_format import FIX, ORPHANED, SCORED, to_text
 from sturdis.access.bullmq.lists import ListCursor, ListWatch
 from sturdis.access.local import clock
@@ -102,7 +102,7 @@ def repair(
             continue
         with keyspace.selected(link, queue.db):
             is_queue = bool(queues.look(link, [queue]))
-            major = releases.release_of(link, queue, release) if is_queue else release or 0
+            major = version_detection.release_of(link, queue, release) if is_queue else release or 0
             fixer = _Fixer(
                 link=link,
                 checked=checked,

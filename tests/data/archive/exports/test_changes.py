@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
-from sturdis.access.reach.server import at_address
-from sturdis.data.archive.exports import cost, storage, taking
+from sturdis.access.connect.server import at_address
+from sturdis.data.archive.exports import cost, export_creation, storage
 from sturdis.data.archive.exports.changes import Baseline
 from tests.support.export_sites import HOUR_MS, MANAGED, Site, application, plant, waiting
 from tests.support.servers import start_server
@@ -27,7 +27,7 @@ class Exports(Site):
         self.last, self._reached = None, at_address(self.url)
 
     def export(self, checkpoint=lambda: None):
-        self.last = taking.take(
+        self.last = export_creation.take(
             self._reached, self.store, 60_000, checkpoint,
             previous=self.last, baseline=self.baseline,
         )  # fmt: skip

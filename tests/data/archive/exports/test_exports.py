@@ -15,10 +15,10 @@ from queue import SimpleQueue
 
 import pytest
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries, clock
-from sturdis.access.reach.server import at_address
 from sturdis.data.archive import notices
-from sturdis.data.archive.exports import inventory, records, taking
+from sturdis.data.archive.exports import export_creation, inventory, records
 from sturdis.data.archive.exports.run import Exported, Exporter, Lost
 from sturdis.data.archive.layout import shown_time
 from sturdis.data.archive.stream.writer.maintenance import Policy
@@ -455,7 +455,10 @@ def test_an_export_is_taken_again_if_a_queue_is_deleted_meanwhile(backup_env):
         steps.append(1)
 
     assert (
-        taking.take(at_address(backup_env.url), backup_env.store, HOUR_MS, recreate_once).jobs == 2
+        export_creation.take(
+            at_address(backup_env.url), backup_env.store, HOUR_MS, recreate_once
+        ).jobs
+        == 2
     )
 
 
@@ -469,7 +472,7 @@ def test_short_lived_queues_do_not_prevent_an_export(backup_env):
         plant(backup_env.server, f"temporary-{next(numbers)}", 1)
 
     replace_temporary_queue()
-    record = taking.take(
+    record = export_creation.take(
         at_address(backup_env.url), backup_env.store, HOUR_MS, replace_temporary_queue
     )
     assert [(queue.queue, queue.jobs) for queue in record.queues] == [("mails", 3)]

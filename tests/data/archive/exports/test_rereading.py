@@ -6,10 +6,10 @@ from contextlib import closing
 import pytest
 
 from sturdis.access.bullmq.follow import Follower
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.server import at_address
 from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports import storage, taking
+from sturdis.data.archive.exports import export_creation, storage
 from sturdis.data.archive.exports.journal.capture import Reading
 from sturdis.data.archive.exports.journal.recorder import USUAL, Recorder
 from sturdis.data.archive.exports.journal.rereader import Rereader
@@ -82,7 +82,7 @@ def lost_in_a_flush(server, app, store, requests):
     with Flushing(server) as proxy:
         behind_proxy = at_address(f"redis://{LOOPBACK}:{proxy.port}")
         with closing(Recorder(behind_proxy, store, lambda _notice: None, USUAL)) as journal:
-            taking.take(direct, store, HOUR_MS, journal=journal)
+            export_creation.take(direct, store, HOUR_MS, journal=journal)
             journal.sync()
             proxy.is_open.clear()
             app(MEANWHILE.replace("\n", " "))
@@ -91,7 +91,7 @@ def lost_in_a_flush(server, app, store, requests):
             journal.sync()
             if proxy.requests_left > 0:
                 return None
-            (loss,) = taking.take(direct, store, HOUR_MS, journal=journal).losses
+            (loss,) = export_creation.take(direct, store, HOUR_MS, journal=journal).losses
     return [line for line, _content in storage.lines(store, storage.record_of(store, loss))]
 
 
@@ -203,12 +203,12 @@ def test_an_export_of_bull_reads_only_the_jobs_that_have_changed(server, app, tm
     app("for (let n = 0; n < 200; n++) await add('mails', { delay: n % 2 && 3600000 });")
     target, store = at_address(f"redis://{LOOPBACK}:{server.port}"), open_store(str(tmp_path / "s"))
     with closing(Recorder(target, store, lambda _notice: None, USUAL)) as journal:
-        options = {"journal": journal, "baseline": taking.Baseline(HOUR_MS)}
+        options = {"journal": journal, "baseline": export_creation.Baseline(HOUR_MS)}
         with closing(options["baseline"]):
-            full = taking.take(target, store, HOUR_MS, **options)
+            full = export_creation.take(target, store, HOUR_MS, **options)
             app("await (await queue('mails').getJob(2)).remove(); await add('mails');")
-            changed = taking.take(target, store, HOUR_MS, **options)
-            idle = taking.take(target, store, HOUR_MS, **options)
+            changed = export_creation.take(target, store, HOUR_MS, **options)
+            idle = export_creation.take(target, store, HOUR_MS, **options)
     assert [record.queues[0].counts["delayed"] for record in (full, changed, idle)] == [100, 99, 99]
     assert idle.commands < changed.commands < full.commands / 4
 

@@ -5,8 +5,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.access.reach.server import at_address
-from sturdis.data.archive.exports import inventory, taking
+from sturdis.access.connect.server import at_address
+from sturdis.data.archive.exports import export_creation, inventory
 from sturdis.errors import ArchiveError
 from tests.support.backup_sites import HOUR_MS, Exports, Stream
 from tests.support.running import error_code, sturdis
@@ -52,7 +52,7 @@ def flush(backup_env, db):
 
 
 def export(backup_env, url, **options):
-    return taking.take(at_address(url), backup_env.store, HOUR_MS, **options)
+    return export_creation.take(at_address(url), backup_env.store, HOUR_MS, **options)
 
 
 def restore(backup_env, url, *options):

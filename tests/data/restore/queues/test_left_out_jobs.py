@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.access.reach.server import at_address
-from sturdis.data.archive.exports import taking
+from sturdis.access.connect.server import at_address
+from sturdis.data.archive.exports import export_creation
 from tests.support.backup_sites import HOUR_MS, Exports, Stream
 from tests.support.running import STURDIS, sturdis, type_line
 from tests.support.servers import LOOPBACK
@@ -91,7 +91,7 @@ def test_restore_of_a_queue_points_to_its_loss_in_another_database(tmp_path, sta
 def test_exports_of_one_database_restore_only_that_one(database, tmp_path, stack):
     backup_env = Exports(tmp_path, stack)
     url = f"{backup_env.url}/3"
-    backup_env.export = lambda previous=None: taking.take(
+    backup_env.export = lambda previous=None: export_creation.take(
         at_address(url), backup_env.store, HOUR_MS, previous=previous
     )
     flush_three_databases(backup_env)

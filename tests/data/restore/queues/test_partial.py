@@ -10,9 +10,9 @@ import pytest
 
 from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import JobLine
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.server import at_address
 from sturdis.data.archive import evictions
-from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.exports.changes import Baseline
 from sturdis.data.archive.interface import Loss
 from sturdis.model.bullmq.queues import Queue
@@ -131,9 +131,11 @@ def test_an_export_finds_the_evicted_jobs_of_an_idle_queue(backup_env, queue, pa
     evicted = rng.sample(keys, rng.randint(1, len(keys)))
     server = at_address(backup_env.url)
     with closing(Baseline(HOUR_MS)) as baseline:
-        first = taking.take(server, backup_env.store, HOUR_MS, baseline=baseline)
+        first = export_creation.take(server, backup_env.store, HOUR_MS, baseline=baseline)
         evict(backup_env, evicted)
-        second = taking.take(server, backup_env.store, HOUR_MS, baseline=baseline, previous=first)
+        second = export_creation.take(
+            server, backup_env.store, HOUR_MS, baseline=baseline, previous=first
+        )
     assert second.full_ms == first.time_ms, "the second export reads only changes"
     assert [(loss.kind, loss.jobs) for loss in second.losses] == [("eviction", len(evicted))]
     restore(backup_env)

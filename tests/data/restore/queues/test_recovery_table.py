@@ -12,9 +12,9 @@ from itertools import count
 
 import pytest
 
-from sturdis.access.reach.server import at_address
+from sturdis.access.connect.server import at_address
 from sturdis.access.redis.client import Link
-from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.notices import Followed
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.address import Address
@@ -161,7 +161,7 @@ class Backup:
         if self.archiver:
             wait_until_stored(self._twins.live)
         else:
-            taking.take(at_address(self._twins.url), self.store, 3_600_000)
+            export_creation.take(at_address(self._twins.url), self.store, 3_600_000)
         now = time.time_ns() // 1_000_000 + 1
         wait_until(lambda: time.time_ns() // 1_000_000 > now, "the clock has advanced")
         return str(now)

@@ -97,7 +97,7 @@ def test_causes_name_only_declared_facts_and_options():
     assert facts - {f"logs.{name}" for name in table} == evidence.FACTS.keys()
     used = {name for remedy in (*causes, *table.values()) for name in remedy.options}
     rules = "".join(
-        path.read_text() for path in (ROOT / "src/sturdis/health/doctor/judge").glob("*.py")
+        path.read_text() for path in (ROOT / "src/sturdis/health/doctor/rules").glob("*.py")
     )
     used |= set(re.findall(r"""\.change\(["'](\w+)""", rules))
     assert used == clients.options().keys()

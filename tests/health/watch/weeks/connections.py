@@ -4,7 +4,7 @@ from random import Random
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.watch.judge import counters, tracking
+from sturdis.health.watch.alerting import counters, tracking
 from sturdis.health.watch.rounds import Round
 from sturdis.model.report import Severity
 from tests.health.watch.weeks.traffic import DAY, HOUR, START, WEEK

@@ -13,13 +13,13 @@ from sturdis.health.doctor.facts import (
     Standstill,
 )
 from sturdis.health.doctor.history import History
+from sturdis.health.watch.alerting import rules, sampling, tracking
 from sturdis.health.watch.digest import Digest
-from sturdis.health.watch.judge import rules, sampling, tracking
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.rounds import Round
 from sturdis.health.watch.state import State
+from sturdis.health.watch.stats.event_counts import Tally
 from sturdis.health.watch.stats.record import Record
-from sturdis.health.watch.stats.tally import Tally
 from sturdis.model import formats
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.events import Event

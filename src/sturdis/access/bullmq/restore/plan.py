@@ -34,7 +34,7 @@ from sturdis.access.bullmq.restore.conflicts import (
     key_of,
 )
 from sturdis.access.bullmq.restore.destination import BATCH, Destination, Entry, batches
-from sturdis.access.bullmq.restore.survey import RETURNING, Survey, surveyed
+from sturdis.access.bullmq.restore.job_comparison import RETURNING, Survey, surveyed
 from sturdis.access.bullmq.restore.targets import Options, targets
 from sturdis.access.bullmq.restore_file import Saved, queue_of
 from sturdis.access.redis.client import Link

@@ -7,12 +7,12 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
-from sturdis.access.bullmq import releases
+from sturdis.access.bullmq import version_detection
 from sturdis.access.bullmq.export_format import LISTED, JobLine, SchedulerLine, to_bytes
 from sturdis.access.bullmq.restore import plan, wait_list
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore.destination import BATCH, Action, Destination, Entry
-from sturdis.access.bullmq.restore.survey import RETURNING, Survey, surveyed
+from sturdis.access.bullmq.restore.job_comparison import RETURNING, Survey, surveyed
 from sturdis.access.bullmq.restore.targets import Options
 from sturdis.access.bullmq.restore_file import Saved, queue_of
 from sturdis.access.redis import keyspace
@@ -180,7 +180,7 @@ class _Run:
         for number, (queue, destination) in enumerate(self._targets.items()):
             self._record_list(number, f"queue = {number} AND {condition}")
             has_priorities = queue in comparison.saved.in_turn and destination.release in (
-                releases.BULL,
+                version_detection.BULL,
                 3,
             )
             lists = wait_list.WaitList(

@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from sturdis.access.bullmq import history, queues, releases
+from sturdis.access.bullmq import history, queues, version_detection
 from sturdis.access.bullmq.restore.destination import Destination
 from sturdis.access.bullmq.restore_file import Saved
 from sturdis.access.redis import keyspace
@@ -80,22 +80,22 @@ def _release(link: Link, queue: Queue, source: Queue, saved: Saved, requested_ve
     """Return the live queue's BullMQ version, or the saved one if the queue shows none."""
     snapshots = queues.look(link, [queue])
     detected_version = (
-        releases.release_of(link, queue)
+        version_detection.release_of(link, queue)
         if snapshots and snapshots[0].major
         else saved.releases[source]
     )
     version = requested_version or detected_version
-    if version > releases.NEWEST:
+    if version > version_detection.NEWEST:
         raise UsageError(
             "usage",
             f"cannot restore the jobs in {queue}: BullMQ {version} is not supported",
-            why=f"Sturdis supports Bull and BullMQ 3 to {releases.NEWEST}",
+            why=f"Sturdis supports Bull and BullMQ 3 to {version_detection.NEWEST}",
             do="upgrade Sturdis, then run the command again",
         )
     if version:
         return version
     if source in saved.in_turn:
-        raise releases.unknown_release(
+        raise version_detection.unknown_release(
             queue, "each version stores the order of prioritized jobs differently"
         )
     was_paused = source in saved.settings and saved.settings[source].is_paused
@@ -106,5 +106,5 @@ def _release(link: Link, queue: Queue, source: Queue, saved: Saved, requested_ve
             "with the wrong version, jobs restored into a paused queue could be lost when it is "
             "resumed"
         )
-        raise releases.unknown_release(queue, why)
+        raise version_detection.unknown_release(queue, why)
     return 0

@@ -11,9 +11,9 @@ from typing import ClassVar
 import msgspec
 from msgspec.structs import replace
 
+from sturdis.access.connect.connected_server import Reached
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock, signals
-from sturdis.access.reach.reached import Reached
-from sturdis.access.reach.server import at_address
 from sturdis.data.archive import evictions
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.after_restores import with_restores
@@ -141,7 +141,7 @@ class ExportsBackup:
 
     def prove(self, target: TargetRequest, program: str | None) -> Proven:
         """Restore the newest export into a temporary server and verify its recorded counts."""
-        from sturdis.data.archive.exports.prove import prove
+        from sturdis.data.archive.exports.restore_testing import prove
 
         server = at_address(target, reads_only=True)
         newest, test_result = inventory.status(self.store).newest, None

@@ -31,9 +31,9 @@ from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import ask
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports import earlier
-from sturdis.data.archive.exports.earlier import EarlierExport
+from sturdis.data.archive.exports import previous_export_index
 from sturdis.data.archive.exports.live import Pulse
+from sturdis.data.archive.exports.previous_export_index import EarlierExport
 from sturdis.data.archive.exports.records import QueueState
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.layout import Role
@@ -133,7 +133,7 @@ def write(
         if queue in changes.now and observation.pulse.is_continued_by(changes.now[queue].pulse)
     }
     majors = {queue: observation.major for queue, observation in changes.now.items()}
-    with spill(earlier.SCHEMA) as earlier_database:
+    with spill(previous_export_index.SCHEMA) as earlier_database:
         try:
             previous_export = EarlierExport(earlier_database, previous, states)
         except BadLineError:  # a key that only looks like a job; copying would drop its line

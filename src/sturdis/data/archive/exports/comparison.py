@@ -6,11 +6,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import discovery, scripts
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, losses, retention
-from sturdis.data.archive.exports.ledger import accidents, lag
+from sturdis.data.archive.exports.ledger import bulk_deletions, lag
 from sturdis.data.archive.exports.ledger.lag import Coverage
 from sturdis.data.archive.exports.ledger.recording import Findings
 from sturdis.data.archive.exports.records import Listing, Loss, MissedEvents, Record
@@ -77,7 +77,7 @@ def _since(store: Store, newest: Record, server: live.Paired, faults: list[Fault
     """Return the losses since the newest export. Damage in the store is added to `faults`."""
     try:
         with temporary_folder("status") as folder:
-            return accidents.until_now(store, newest, server, into=FolderStore(str(folder)))
+            return bulk_deletions.until_now(store, newest, server, into=FolderStore(str(folder)))
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise

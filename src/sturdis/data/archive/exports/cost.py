@@ -2,7 +2,7 @@
 
 from sturdis.access.bullmq.waiting import BLOCK_MS
 from sturdis.data.archive.cost import Cost, Estimate, Requests
-from sturdis.data.archive.exports.journal.census import COUNT_SECONDS
+from sturdis.data.archive.exports.journal.change_poller import COUNT_SECONDS
 from sturdis.data.archive.exports.journal.recorder import BILLED, USUAL, Pace
 from sturdis.data.archive.exports.journal.segments import HEARTBEAT_SECONDS
 from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS

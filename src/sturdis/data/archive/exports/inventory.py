@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import clock
-from sturdis.access.reach.reached import Reached
 from sturdis.data.archive import lease, segments
 from sturdis.data.archive import losses as lost_jobs
 from sturdis.data.archive.advice import Advice

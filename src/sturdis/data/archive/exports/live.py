@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from sturdis.access.bullmq import discovery, events, queues
 from sturdis.access.bullmq.reader import to_fields
-from sturdis.access.reach.reached import Reached
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link, ask, info
 from sturdis.access.redis.masters import Masters

@@ -13,14 +13,14 @@ from threading import Event
 
 from msgspec import Struct
 
+from sturdis.access.connect import failover
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import clock
 from sturdis.access.metrics.archive import ARCHIVE_HEALTHY, ARCHIVE_PROVEN, ARCHIVE_STORED
 from sturdis.access.metrics.samples import Sample
-from sturdis.access.reach import failover
-from sturdis.access.reach.reached import Reached
 from sturdis.data.archive import notices, schedule
 from sturdis.data.archive.advice import Advice
-from sturdis.data.archive.exports import inventory, prove, taking
+from sturdis.data.archive.exports import export_creation, inventory, restore_testing
 from sturdis.data.archive.exports.changes import Baseline
 from sturdis.data.archive.exports.journal.recorder import BILLED, USUAL, Recorder
 from sturdis.data.archive.exports.records import Record
@@ -155,7 +155,7 @@ class Exporter:
         """Export until `stop` is set. After the first export, failures are reported and retried.
 
         Raises:
-            SturdisError: As for `taking.take`.
+            SturdisError: As for `export_creation.take`.
         """
         self._stop = stop
         encryption.announce(self._store, self._notify)
@@ -263,7 +263,7 @@ class Exporter:
         )
         previous = self._newest
         adopt = self._adopt and previous is None
-        record = self._newest = taking.take(
+        record = self._newest = export_creation.take(
             server, self._store, lambda: round(1000 * self._interval), self._checkpoint, adopt=adopt,
             previous=previous, baseline=self._baseline, journal=self._journal,
         )  # fmt: skip
@@ -315,7 +315,7 @@ class Exporter:
         started_at, test_result = time.monotonic(), None
         self._maintenance_due = time.monotonic() + min(interval, RETRY_SECONDS)
         try:
-            test_result = prove.prove(
+            test_result = restore_testing.prove(
                 self._store, record, policy.server, self._postpone_on_suspected_loss
             )
             self._has_postponed = False

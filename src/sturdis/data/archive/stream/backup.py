@@ -10,8 +10,8 @@ from typing import ClassVar
 import msgspec
 
 from sturdis.access.bullmq import scripts
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import clock
-from sturdis.access.reach.reached import Reached
 from sturdis.access.redis import client
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import evictions, lease, run, segments
@@ -39,9 +39,9 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage, inventory
 from sturdis.data.archive.stream.inventory import ArchivedChain, Verified
 from sturdis.data.archive.stream.loss import deletions, quiet, unrecorded
-from sturdis.data.archive.stream.loss.accident_index import Index
+from sturdis.data.archive.stream.loss.deletion_index import Index
+from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
 from sturdis.data.archive.stream.loss.review import KEPT_QUIET
-from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
 from sturdis.model import replies
 from sturdis.model.facts import Unseen
 from sturdis.text import units

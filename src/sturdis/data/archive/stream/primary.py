@@ -8,7 +8,7 @@ from threading import Event
 
 from msgspec import Struct
 
-from sturdis.access.redis import backlog, client, link_errors
+from sturdis.access.redis import backlog, client, connection_errors
 from sturdis.access.redis.client import Link
 from sturdis.access.timing import TimedRequest
 from sturdis.errors import ArchiveError, SturdisError, TargetError
@@ -328,4 +328,4 @@ class Primary(AbstractContextManager["Primary"]):
         raise self._connection_lost_error(f"the server was silent for {SYNC_SECONDS:.0f}s")
 
     def _connection_lost_error(self, why: str) -> TargetError:
-        return link_errors.connection_lost(self._address, why)
+        return connection_errors.connection_lost(self._address, why)

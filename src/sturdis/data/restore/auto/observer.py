@@ -5,9 +5,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Event
 
+from sturdis.access.connect import failover
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import clock
-from sturdis.access.reach import failover
-from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import restores
 from sturdis.data.archive.kinds import open_backup

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import history, restore_file, scripts
 from sturdis.access.bullmq.rules import Policy
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import blocked
 from sturdis.data.archive.interface import Backup, Loss

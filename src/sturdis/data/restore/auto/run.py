@@ -7,8 +7,8 @@ from threading import Event, Thread
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import clock
-from sturdis.access.reach.reached import Reached
 from sturdis.data.archive import blocked, notices, restores
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.exports.run import Exported, Lost

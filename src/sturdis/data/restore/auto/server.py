@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 
 from sturdis.access.bullmq import discovery, scripts
 from sturdis.access.bullmq.restore.destination import Destination
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import clock
-from sturdis.access.reach.reached import Reached
 from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import Link, RefusedError
 from sturdis.access.redis.masters import Masters

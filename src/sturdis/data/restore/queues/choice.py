@@ -15,7 +15,7 @@ from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.ledger import accidents
+from sturdis.data.archive.exports.ledger import bulk_deletions
 from sturdis.data.archive.exports.ledger.recording import Findings, LaterState
 from sturdis.data.archive.exports.records import (
     ACCEPTED,
@@ -204,7 +204,7 @@ class Chooser:
         """The deletions detected since the newest export."""
         with Masters(self._link) as masters:
             server = live.Paired(masters, self._pairing)
-            return accidents.until_now(
+            return bulk_deletions.until_now(
                 self._store, self._newest_export, server, into=self._temp_store
             )
 
@@ -330,7 +330,7 @@ class Chooser:
                 )
                 states_in_scope = self._filter_queues(before)
                 if before.time_ms in known_times or all(
-                    accidents.is_unchanged(state, later) for state in states_in_scope
+                    bulk_deletions.is_unchanged(state, later) for state in states_in_scope
                 ):
                     continue
                 if since_ms is None and (
@@ -342,7 +342,7 @@ class Chooser:
                 compared_count += 1
                 lines = (line for line, _content in storage.lines(self._store, after))
                 try:
-                    findings = accidents.until_export(
+                    findings = bulk_deletions.until_export(
                         self._store,
                         base=before,
                         later=later,

@@ -27,7 +27,7 @@ from sturdis.access.bullmq.export_format import (
     to_bytes,
     to_text,
 )
-from sturdis.access.bullmq.restore import stuck, survey
+from sturdis.access.bullmq.restore import job_comparison, stuck
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore.destination import Destination
 from sturdis.access.bullmq.restore_file import queue_of
@@ -254,7 +254,7 @@ class _Comparison:
         for name in self._exported_queues:
             queue = self._outcomes[name].queue
             targets[name] = Destination(self._masters.get_connection(queue), queue, 0, again=False)
-        rows = (row for row in survey.verdicts(source, targets) if row[1] != "back")
+        rows = (row for row in job_comparison.verdicts(source, targets) if row[1] != "back")
         self._database.executemany("INSERT INTO verdicts VALUES (?, ?)", rows)
         for _offset, line in self._iter_lines(source):
             self._file = line.file

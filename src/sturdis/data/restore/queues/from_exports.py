@@ -9,10 +9,10 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.releases import BULL
+from sturdis.access.bullmq.version_detection import BULL
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.client import Link
 from sturdis.data.archive.exports import storage
 from sturdis.data.archive.stores import encryption

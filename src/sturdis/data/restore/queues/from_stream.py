@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
-from sturdis.access.reach.reached import Reached
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import segments
@@ -27,7 +27,7 @@ from sturdis.data.restore.plan import (
     Latest,
     no_snapshot,
 )
-from sturdis.data.restore.queues import accidents, names, pauses, stream
+from sturdis.data.restore.queues import bulk_deletions, names, pauses, stream
 from sturdis.data.restore.queues.outcomes import (
     SHOWN,
     Found,
@@ -132,10 +132,12 @@ class StreamSource:
         else:
             if unarchived_server and restorable and not isinstance(requested, BeforeAccident):
                 # The backup process may have gone down with the server and missed the loss.
-                end = accidents.Restart.from_chain_end(store, restorable[-1])
+                end = bulk_deletions.Restart.from_chain_end(store, restorable[-1])
                 result = search_since(AtOffset(end.offset, end.history), only=True)
             if not (result and result.events):
-                chooser = accidents.Chooser(request.store, Scope(queues, db), request.server, tell)
+                chooser = bulk_deletions.Chooser(
+                    request.store, Scope(queues, db), request.server, tell
+                )
                 with encryption.searching(unopened):
                     deletion, earlier_events = chooser.choose(requested)
                 result = search_since(AtOffset(deletion.offset, deletion.history), only=True)

@@ -18,13 +18,13 @@ from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link, ask
 from sturdis.data.archive import segments
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.data.archive.stream.loss.deletions import Event
-from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
 from sturdis.data.restore.fetching import Tell
 from sturdis.data.restore.plan import AtTime
 from sturdis.data.restore.queues import stream
-from sturdis.data.restore.queues.accidents import Restart
+from sturdis.data.restore.queues.bulk_deletions import Restart
 from sturdis.data.restore.queues.job_records import Loss
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.data.restore.queues.outcomes import Found
@@ -104,7 +104,7 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
     """
     store = open_store(request.store)
     chains = segments.chains(store)
-    all_losses = shrinkage.listed(store, chains, shrinkage.reviewed(store))
+    all_losses = loss_detection.listed(store, chains, loss_detection.reviewed(store))
     losses = [loss for loss in all_losses if not loss.unknown]
     deletions = [
         loss for loss in losses if loss.cause != "restart" and loss.time_ms >= request.since_ms

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from sturdis.access.bullmq import restore_file, scripts
 from sturdis.access.bullmq.export_format import JobLine, QueuePart, SchedulerLine
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.reach.reached import Reached
 from sturdis.data.archive.exports import inventory, storage
 from sturdis.data.archive.exports.records import Loss
 from sturdis.data.archive.stores.folder_store import FolderStore

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from msgspec import Struct
 
-from sturdis.access.reach.reached import Reached
+from sturdis.access.connect.connected_server import Reached
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.interface import Backup, Loss
 from sturdis.data.archive.losses import loss_command

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import events, history, pausing, queues, releases
+from sturdis.access.bullmq import events, history, pausing, queues, version_detection
 from sturdis.access.bullmq.export_format import QueueLine
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link
@@ -40,11 +40,13 @@ def plan(
     with keyspace.selected(link := masters.get_connection(queue), queue.db):
         snapshots = queues.look(link, [queue])
         live_major = (
-            releases.release_for_pausing(link, queue) if snapshots and snapshots[0].major else 0
+            version_detection.release_for_pausing(link, queue)
+            if snapshots and snapshots[0].major
+            else 0
         )
     major = options.release or live_major or outcome.major
     if not major and has_priorities:
-        raise releases.unknown_release(
+        raise version_detection.unknown_release(
             queue, "each version stores the order of prioritized jobs differently"
         )
     outcome.pause_as = major or PAUSE_WITH_LIST

@@ -13,7 +13,14 @@ from typing import BinaryIO
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import discovery, events, export_format, queues, releases, restore_file
+from sturdis.access.bullmq import (
+    discovery,
+    events,
+    export_format,
+    queues,
+    restore_file,
+    version_detection,
+)
 from sturdis.access.bullmq.export_format import QueuePart
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link, ask
@@ -297,7 +304,7 @@ class Replay:
         history.track_unexportable(self._unwritable[number], is_loss=False)
         # If the restore needs the BullMQ version and it is unknown, the restore reports that.
         with keyspace.selected(link, queue.db), suppress(UsageError):
-            history.major = releases.release_of(link, queue) or history.major
+            history.major = version_detection.release_of(link, queue) or history.major
         return number
 
     def _export(self, link: Link, queue: Queue) -> int:

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Protocol
 
 from sturdis.access.bullmq import history
-from sturdis.access.reach.reached import Reached
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters

@@ -35,14 +35,14 @@ from sturdis.data.archive.layout import Chain, Segment
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss import review, shrinkage, unrecorded
-from sturdis.data.archive.stream.loss.accident_index import Index, scan
+from sturdis.data.archive.stream.loss import loss_detection, review, unrecorded
+from sturdis.data.archive.stream.loss.deletion_index import Index, scan
 from sturdis.data.archive.stream.loss.deletions import Detector, Event, grouped
 from sturdis.data.restore import plan, points, run
 from sturdis.data.restore.fetching import Tell
 from sturdis.data.restore.plan import AtOffset, AtTime
 from sturdis.data.restore.queues import pauses
-from sturdis.data.restore.queues.accidents import Restart, is_one_accident
+from sturdis.data.restore.queues.bulk_deletions import Restart, is_one_accident
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.data.restore.queues.outcomes import Found, OtherAccident, Scope
 from sturdis.data.restore.queues.replay import Replay, Scratch, every_queue
@@ -263,7 +263,7 @@ class Search:
     @cached_property
     def _confirmed_restart_losses(self) -> list[losses.Loss]:
         """Unresolved losses that are known to have occurred during a backup gap."""
-        open_losses = shrinkage.reviewed(self._store).losses
+        open_losses = loss_detection.reviewed(self._store).losses
         return [loss for loss in open_losses if loss.cause == "restart" and not loss.unknown]
 
     def _scan_events(self, span: _Span) -> Iterator[Event]:

@@ -5,8 +5,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from sturdis.access.local import holdings as stored
 from sturdis.access.local import members
+from sturdis.access.local import replication_position as stored
 from sturdis.access.local.data_folder import AOF_FOLDER
 from sturdis.deploy.up.sentinel import layout
 from sturdis.deploy.up.sentinel.layout import Parts

@@ -12,7 +12,7 @@ from queue import SimpleQueue
 
 from msgspec import structs
 
-from sturdis.access.local import data_folder, kept, members, ports
+from sturdis.access.local import data_folder, members, ports, presync_backups
 from sturdis.access.local.data_folder import DataFolder
 from sturdis.access.local.ports import LOOPBACK, ProbeAddress
 from sturdis.access.local.process import Adopted
@@ -250,7 +250,7 @@ class _MemberFactory:
         if is_master and number != outcome.source:
             with data_folder.refusing(server.folder.path):
                 source = layout.server_folder(self.site.path, outcome.source)
-                kept.copy_data(source, server.folder.path)
+                presync_backups.copy_data(source, server.folder.path)
         server.configure_replication(None if is_master else (LOOPBACK, self.watch.master.port))
         deployment.remember(server.folder, self.offer)
         server.elected.set()

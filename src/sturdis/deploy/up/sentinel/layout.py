@@ -13,9 +13,9 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from sturdis.access.local import data_folder, files, holdings, passwords, ports
+from sturdis.access.local import data_folder, files, passwords, ports, replication_position
 from sturdis.access.local.data_folder import AOF_FOLDER
-from sturdis.access.local.survey import read_head
+from sturdis.access.local.folder_scan import read_head
 from sturdis.deploy.up.sentinel.first_master import Evidence
 from sturdis.errors import AccessError, DataError, SpecError
 from sturdis.model import formats, servers
@@ -34,7 +34,7 @@ SENTINELS = 3
 SENTINEL_PORTS = 20_000
 """Offset from a server's port to its sentinel's port, as in 6379 and 26379."""
 
-IS_REPLICA = holdings.IS_REPLICA
+IS_REPLICA = replication_position.IS_REPLICA
 
 FORMER_MASTER = "former-master"
 """Subfolder in which earlier releases kept the data of a demoted master."""

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from sturdis.access.local import members, running
+from sturdis.access.local import members, server_registry
 from sturdis.access.local.ports import LOOPBACK
 from sturdis.data.archive.keys import key_files, recipients
 from sturdis.deploy.up import deployment
@@ -62,7 +62,7 @@ class Publication:
             recipients=recipients(),
         )
         with self._entry.pop_all(), suppress(OSError):  # other commands then need the address
-            self._entry.enter_context(running.announced(entry))
+            self._entry.enter_context(server_registry.announced(entry))
         self._last_published = server
         self._metrics.serve(group.get_address(master))
         return server

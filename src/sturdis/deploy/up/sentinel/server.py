@@ -10,7 +10,13 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from sturdis.access.local import aof_guard, binaries, data_folder, holdings, kept
+from sturdis.access.local import (
+    aof_guard,
+    binaries,
+    data_folder,
+    presync_backups,
+    replication_position,
+)
 from sturdis.access.local.data_folder import DataFolder
 from sturdis.access.redis.client import Link
 from sturdis.access.redis.sentinels import SentinelLinks
@@ -72,7 +78,7 @@ class ReplicatedServer:
         Raises:
             DataError: `data.not_writable`.
         """
-        if result := kept.keep(self.folder.path, holding):
+        if result := presync_backups.keep(self.folder.path, holding):
             path, removed = result
             self.on_kept(Kept(path, str(holding), removed))
 
@@ -91,7 +97,7 @@ class ReplicatedServer:
     def _rejoin(self) -> None:
         if self.folder.recreate():
             self.folder.save_record(binaries.record(self.server))
-        holding = holdings.read(self.folder.path)
+        holding = replication_position.read(self.folder.path)
         if self._has_load_error():
             holding = election.as_damaged(holding, "the server cannot load it")
         master, is_covered = self._wait_for_master(holding)

@@ -6,11 +6,11 @@ absent, and so is its opposite, so the causes that depend on it stay listed.
 
 from collections.abc import Collection, Iterator, Sequence
 
-from sturdis.health.doctor.judge.advice import likely, possible
 from sturdis.health.doctor.logs.confirm import ServerNow
 from sturdis.health.doctor.logs.kinds import Cause, Kind
 from sturdis.health.doctor.logs.lines import Tally
 from sturdis.health.doctor.logs.timeline import RETRY_SECONDS, UPTIME_PRECISION, least_age
+from sturdis.health.doctor.rules.advice import likely, possible
 from sturdis.model import replies
 
 FACTS = {

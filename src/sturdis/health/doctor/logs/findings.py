@@ -15,13 +15,13 @@ from sturdis.health.doctor.diagnosis import (
     Moment,
     ranked,
 )
-from sturdis.health.doctor.judge.advice import sentences, steps
-from sturdis.health.doctor.logs import evidence, kinds, owners, restarts, timeline
+from sturdis.health.doctor.logs import error_attribution, evidence, kinds, restarts, timeline
 from sturdis.health.doctor.logs.confirm import COMPARISONS, Comparison, ServerNow
 from sturdis.health.doctor.logs.kinds import CONNECTION, Kind
 from sturdis.health.doctor.logs.lines import Tally
 from sturdis.health.doctor.logs.merging import ON_SERVER
 from sturdis.health.doctor.logs.scan import Scan
+from sturdis.health.doctor.rules.advice import sentences, steps
 from sturdis.health.verify.checks.server_errors import FAILED_SNAPSHOT, REFUSALS
 from sturdis.model import precautions, providers
 from sturdis.model.commands import PLAIN, Commands
@@ -269,7 +269,9 @@ def _client(occurrences: Tally, scan: Scan, server: ServerNow | None) -> str:
     The error text is checked first, then the process's other lines, then the connected workers.
     """
     line = occurrences.last
-    error_clients = clients.named_in(owners.record(line.before + line.after, line.following))
+    error_clients = clients.named_in(
+        error_attribution.record(line.before + line.after, line.following)
+    )
     for message, _value in occurrences.examples:
         if message.origin == "messages":
             error_clients |= clients.named_in(f"{message.source.split()[0]}/".encode())

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from sturdis.health.doctor.logs import owners
+from sturdis.health.doctor.logs import error_attribution
 from sturdis.health.doctor.logs.times import Time, time_of
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class Line:
     @property
     def process(self) -> Process:
         """The process that wrote this line."""
-        return self.log.base_name, owners.prefix_of(self.before)
+        return self.log.base_name, error_attribution.prefix_of(self.before)
 
     @property
     def latest_time(self) -> Time | None:
@@ -76,7 +76,9 @@ class Line:
             return time
         for content in self.following.split(b"\n")[:-1]:
             line = Line(self.log, 0, content, b"")
-            is_entry = line.process == self.process and not owners.is_continuation(content)
+            is_entry = line.process == self.process and not error_attribution.is_continuation(
+                content
+            )
             if is_entry and (time := line.time):
                 return time
         return None

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import RANKS, Diagnosis, ranked
-from sturdis.health.doctor.judge.advice import steps
 from sturdis.health.doctor.logs import restarts, timeline
+from sturdis.health.doctor.rules.advice import steps
 
 _CANNOT_SAVE = ("persistence.snapshots", "persistence.write", "ping MISCONF:")
 

@@ -4,7 +4,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from sturdis.access.reach.server import reach
+from sturdis.access.connect.server import reach
 from sturdis.access.redis.client import LINK_SECONDS, Link
 from sturdis.errors import AccessError, ClusterError, TargetError
 from sturdis.health.doctor import clients

@@ -6,7 +6,7 @@ from io import BufferedReader
 
 from msgspec.structs import replace
 
-from sturdis.access.reach.server import locate
+from sturdis.access.connect.server import locate
 from sturdis.errors import AccessError, ClusterError, SturdisError, TargetError
 from sturdis.health.doctor.diagnosis import Diagnoses, accept, ranked
 from sturdis.health.doctor.logs import files, findings, merging, observe

@@ -11,7 +11,14 @@ from dataclasses import dataclass, field
 from functools import cache, lru_cache
 
 from sturdis.health.doctor import clients
-from sturdis.health.doctor.logs import consoles, kinds, owners, restarts, text, unlisted
+from sturdis.health.doctor.logs import (
+    consoles,
+    error_attribution,
+    kinds,
+    restarts,
+    text,
+    unrecognized_errors,
+)
 from sturdis.health.doctor.logs.kinds import Message
 from sturdis.health.doctor.logs.lines import Line, Log, Process, Tally, count
 from sturdis.health.doctor.logs.text import AHEAD, Block
@@ -36,11 +43,11 @@ NEARBY = 80
 """Bytes on each side of a match to search for `Kind.unless`, a pattern that rules the match out."""
 
 _UNKNOWN_BY_STEM = {
-    text.stems(word).strip(): label for word, label in owners.UNKNOWN_ERRORS.items()
+    text.stems(word).strip(): label for word, label in error_attribution.UNKNOWN_ERRORS.items()
 }
 
 _HINTS_BY_STEMS = {
-    frozenset(text.stems(words).split()): hint for words, hint in unlisted.HINTS.items()
+    frozenset(text.stems(words).split()): hint for words, hint in unrecognized_errors.HINTS.items()
 }
 
 _COMPLETED = re.compile(
@@ -204,7 +211,7 @@ class _Scanner:
         ):
             matched_line_ends.add(block.text.find(b"\n", match.start()))
             self._count_unknown(line, line.after[len(match[0]) :])
-        hints = [hint for stem, hint in unlisted.CLASS_HINTS.items() if stem in stems]
+        hints = [hint for stem, hint in unrecognized_errors.CLASS_HINTS.items() if stem in stems]
         hints += [
             hint for required_stems, hint in _HINTS_BY_STEMS.items() if required_stems <= words
         ]
@@ -221,42 +228,48 @@ class _Scanner:
         first_number = block.line - block.behind.count(b"\n")
         for line, match, _none in _in_lines(log, block, candidates):
             index = line.number - first_number
-            error = unlisted.error_in(raw_lines[index])
+            error = unrecognized_errors.error_in(raw_lines[index])
             if error is None:
                 self._count_server_warning(line, raw_lines[index])
                 continue
-            if unlisted.is_heading(error) and _introduces(
+            if unrecognized_errors.is_heading(error) and _introduces(
                 block, line, match.start(), matched_line_ends
             ):
                 continue
             if self._grouped_count >= MAX_GROUPED and b"bull" not in line.after + line.following:
                 count(self._result.of_application, "", line)
                 continue
-            following = raw_lines[index + 1 : index + unlisted.MAX_TRACE_LINES]
-            error = "\n".join((error, *unlisted.details(raw_lines[index], following)))
+            following = raw_lines[index + 1 : index + unrecognized_errors.MAX_TRACE_LINES]
+            error = "\n".join((error, *unrecognized_errors.details(raw_lines[index], following)))
             self._count_unrecognized(line, error, raw_lines[max(0, index - 4) : index])
 
     def _count_server_warning(self, line: Line, raw_line: bytes) -> None:
         errors_by_key = self._result.of_server
-        if self._grouped_count < MAX_GROUPED and (warning := unlisted.server_warning_in(raw_line)):
+        if self._grouped_count < MAX_GROUPED and (
+            warning := unrecognized_errors.server_warning_in(raw_line)
+        ):
             self._grouped_count += 1
-            signature = unlisted.masked_signature(warning)
+            signature = unrecognized_errors.masked_signature(warning)
             if signature in errors_by_key or len(errors_by_key) < MAX_SIGNATURES:
                 count(errors_by_key, signature, line)
 
     def _count_unrecognized(self, line: Line, error: str, preceding: list[bytes]) -> None:
-        thrower = unlisted.thrower(error, preceding)
+        thrower = unrecognized_errors.thrower(error, preceding)
         headline = error.partition("\n")[0].lower().encode(errors="replace")
         if thrower == "bullmq":
             count(self._result.certain, "thrown", line)
-            errors_by_key, key = self._result.of_bullmq, unlisted.masked_signature(error)
-        elif thrower == "client" or owners.of_error(headline, "") == "redis":
+            errors_by_key, key = self._result.of_bullmq, unrecognized_errors.masked_signature(error)
+        elif thrower == "client" or error_attribution.of_error(headline, "") == "redis":
             self._count_unknown(line, re.sub(rb"^(?:\[[^]]*\] *|[\w.]*error: )*", b"", headline))
             return
         else:
             self._grouped_count += 1
             errors_by_key = self._result.of_application
-            key = unlisted.masked_signature(error) if self._grouped_count <= MAX_GROUPED else ""
+            key = (
+                unrecognized_errors.masked_signature(error)
+                if self._grouped_count <= MAX_GROUPED
+                else ""
+            )
         count(
             errors_by_key,
             key if key in errors_by_key or len(errors_by_key) < MAX_SIGNATURES else "",
@@ -274,7 +287,7 @@ class _Scanner:
             lines = [
                 Line(log, first_number + index, entry[:AHEAD], b"")
                 for index, entry in reversed(contents.items())
-                if not owners.is_continuation(entry)
+                if not error_attribution.is_continuation(entry)
             ]
             completions = _reporting(_COMPLETED, lines)
             activity.completions += completions
@@ -320,7 +333,9 @@ class _Scanner:
         occurrences = count(errors_by_key, _kind_id(kind.id, value), line)
         if len(occurrences.examples) < MAX_EXAMPLES:
             is_address = value and (message.has_address or is_code)
-            occurrences.examples[message, owners.shown_place(value) if is_address else value] = None
+            occurrences.examples[
+                message, error_attribution.shown_place(value) if is_address else value
+            ] = None
         if len(self._match_cache) < MAX_SIGNATURES and self._is_unambiguous(message, match, value):
             self._match_cache[message, match[0]] = occurrences
         return True
@@ -330,32 +345,36 @@ class _Scanner:
         if message.kind.unless:
             return False
         has_address = message.has_address and bool(match[1])
-        is_redis_address = has_address and owners.of_place(address, self._target) == "redis"
+        is_redis_address = (
+            has_address and error_attribution.of_place(address, self._target) == "redis"
+        )
         return is_redis_address or message.origin == "messages"
 
     def _attribute_error(
         self, block: Block, line: Line, match: re.Match[bytes], message: Message, value: str
-    ) -> tuple[owners.Owner | None, str]:
+    ) -> tuple[error_attribution.Owner | None, str]:
         """Return a message's source (None if it is not an error) and its address or value."""
         if message.origin == "messages":
             return "redis", value
         address = value.rstrip(".:)]}\\") if message.has_address else ""
-        if address and (owner := owners.of_place(address, self._target)) != "unknown":
+        if address and (owner := error_attribution.of_place(address, self._target)) != "unknown":
             return owner, address
-        if not owners.is_error(line.before, line.after):
+        if not error_attribution.is_error(line.before, line.after):
             return None, value
-        error = owners.record(line.before + line.after, line.following)
+        error = error_attribution.record(line.before + line.after, line.following)
         if message.origin == "generic":
             stack = message.kind.stack.encode()
             is_redis_error = (
-                re.search(stack, error) if stack else owners.of_error(error, "") == "redis"
+                re.search(stack, error)
+                if stack
+                else error_attribution.of_error(error, "") == "redis"
             )
             return "redis" if is_redis_error else None, value
         if not address and (message.has_address or message.origin == "codes"):
-            address = owners.place_in(error)
-        owner = owners.of_place(address, self._target)
+            address = error_attribution.place_in(error)
+        owner = error_attribution.of_place(address, self._target)
         if owner == "unknown":
-            owner = owners.of_error(error, address)
+            owner = error_attribution.of_error(error, address)
         if (
             owner == "unknown"
             and message.origin == "codes"
@@ -365,14 +384,14 @@ class _Scanner:
         if owner == "unknown":
             start = match.start() - len(line.before)
             preceding = block.text[max(0, start - AHEAD) : start] or text.plain(block.behind)
-            owner = owners.of_neighbours(error, preceding, line.following)
+            owner = error_attribution.of_neighbours(error, preceding, line.following)
         if owner == "other":
             self._non_redis_end_line = line.number + error.count(b"\n")
         return owner, address
 
     def _count_unknown(self, line: Line, error: bytes) -> None:
         unknown = self._result.unknown
-        summary = owners.gist(error)
+        summary = error_attribution.gist(error)
         count(unknown, summary if summary in unknown or len(unknown) < MAX_UNKNOWN else "", line)
 
     def finalize(self) -> Scan:
@@ -415,7 +434,7 @@ def _unexplained(
 def _introduces(block: Block, line: Line, offset: int, matched_line_ends: set[int]) -> bool:
     """Return whether an already recognized error is in a line's stack trace, or right after it."""
     end = block.text.find(b"\n", offset)
-    for _line in range(owners.record(line.before, line.following).count(b"\n") + 1):
+    for _line in range(error_attribution.record(line.before, line.following).count(b"\n") + 1):
         if end < 0:
             return False
         end = block.text.find(b"\n", end + 1)
@@ -458,7 +477,7 @@ def _by_prefix(content: bytes) -> dict[bytes, dict[int, bytes]]:
     """Return the lines of each process, by their index in the text."""
     groups: dict[bytes, dict[int, bytes]] = {}
     for index, line in enumerate(content.split(b"\n")):
-        groups.setdefault(owners.prefix_of(line), {})[index] = line
+        groups.setdefault(error_attribution.prefix_of(line), {})[index] = line
     return groups
 
 

@@ -7,7 +7,7 @@ from sturdis.access.local import clock
 from sturdis.access.redis import budget
 from sturdis.access.redis.client import Link
 from sturdis.health.doctor.facts import Client, Departure, Reconnect, SlowCommand
-from sturdis.health.doctor.judge.connections import POLL_SECONDS, is_in_first_read, reopened_readers
+from sturdis.health.doctor.rules.connections import POLL_SECONDS, is_in_first_read, reopened_readers
 from sturdis.model.facts import Unseen
 from sturdis.model.replies import Reply, count, number, text, texts
 

@@ -5,13 +5,13 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
+from sturdis.access.connect import sentinel_pods
 from sturdis.access.kubernetes import errors, logins, streams
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.pod import whole_numbers
-from sturdis.access.kubernetes.troubles import DeploymentState, container_statuses
+from sturdis.access.kubernetes.pod_problems import DeploymentState, container_statuses
 from sturdis.access.kubernetes.watch import archiver_pod
-from sturdis.access.reach import sentinel_pods
 from sturdis.errors import AccessError, ClusterError, TargetError
 from sturdis.health.doctor.facts import (
     NO_POD,
@@ -22,11 +22,11 @@ from sturdis.health.doctor.facts import (
     Filesystem,
     ServerActivity,
 )
-from sturdis.health.doctor.judge import nodes
-from sturdis.health.doctor.judge.nodes import TAINT, NamedNode
 from sturdis.health.doctor.observe import reachability
 from sturdis.health.doctor.observe import server as observe_server
 from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.doctor.rules import nodes
+from sturdis.health.doctor.rules.nodes import TAINT, NamedNode
 from sturdis.health.verify.cluster_target import ClusterTarget
 from sturdis.model.facts import ServerFacts, Unseen
 from sturdis.model.manifests import EVENT, NODE, POD, STATEFUL_SET, Kind, Manifest, Ref

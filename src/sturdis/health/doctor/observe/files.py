@@ -15,14 +15,14 @@ from msgspec.structs import replace
 
 from sturdis.access.local import aof_guard, clock, data_folder, files
 from sturdis.access.local.data_folder import AOF_FOLDER, is_of_the_system
-from sturdis.access.local.survey import survey
+from sturdis.access.local.folder_scan import survey
 from sturdis.errors import DataError
-from sturdis.health.doctor.judge import data
-from sturdis.health.doctor.judge.data import DataFiles, LoadRefusal, is_damage
+from sturdis.health.doctor.rules import data
+from sturdis.health.doctor.rules.data import DataFiles, LoadRefusal, is_damage
 from sturdis.model import servers
-from sturdis.model.aof import forms, guard
+from sturdis.model.aof import guard, legacy_formats
 from sturdis.model.aof import scan as scans
-from sturdis.model.aof.forms import FolderSurvey, StoredData
+from sturdis.model.aof.legacy_formats import FolderSurvey, StoredData
 from sturdis.model.aof.manifest import Manifest
 from sturdis.model.aof.scan import Scan, Tail
 from sturdis.model.facts import NotVisible, Unseen
@@ -80,7 +80,7 @@ def look_into(folder: Path) -> DataFiles | NotVisible | Unseen:
         files = _look_into(folder, contents)
     except OSError as error:
         return Unseen(f"{error.filename or folder}: {error.strerror}")
-    if isinstance(files, DataFiles) and forms.passed_over(contents):
+    if isinstance(files, DataFiles) and legacy_formats.passed_over(contents):
         return replace(files, passed_over=contents)
     if contents.server is None or contents.server.has_file:
         return files
@@ -93,9 +93,9 @@ def _look_into(folder: Path, contents: FolderSurvey) -> DataFiles | NotVisible |
     is_live = contents.server is not None or data_folder.is_held(folder / data_folder.LOCK)
     manifests = [item.name for item in contents.data if item.is_multi_part]
     part_names = [name for name in aof_guard.names_in(folder / AOF_FOLDER) if name[:5] != "temp-"]
-    if forms.USUAL in manifests or (part_names and not manifests):
+    if legacy_formats.USUAL in manifests or (part_names and not manifests):
         files = look(folder, is_live=is_live)
-        newer_file_note = "" if is_live else forms.newer_beside(contents)
+        newer_file_note = "" if is_live else legacy_formats.newer_beside(contents)
         if isinstance(files, DataFiles) and not is_live:
             notes = filter(None, (newer_file_note, _damaged_beside(folder / guard.SNAPSHOT)))
             return replace(files, notes=(*files.notes, *notes))
@@ -128,9 +128,9 @@ def _look_at_other_form(
 ) -> DataFiles:
     state = _Reading(time.monotonic() + SECONDS)
     _read_base(folder / newest.name, state, is_live=is_live, is_last=True)
-    command = forms.conversion(str(folder), newest)
+    command = legacy_formats.conversion(str(folder), newest)
     note = data.other_form(
-        newest.name, "" if is_live else f"{forms.look_first(contents)}\n  {command}"
+        newest.name, "" if is_live else f"{legacy_formats.look_first(contents)}\n  {command}"
     )
     return DataFiles(
         folder=str(folder), is_live=is_live, problems=tuple(state.problems), torn=state.torn, unread=state.unread,

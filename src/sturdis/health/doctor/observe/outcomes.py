@@ -17,11 +17,11 @@ from sturdis.access.bullmq.follow import Subscription, may_subscribe
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import LINK_SECONDS, Link, RefusedError, ask
 from sturdis.errors import AccessError, TargetError
-from sturdis.health.doctor import twins
+from sturdis.health.doctor import duplicate_jobs
 from sturdis.health.doctor.facts import Published, QueueSamples
 from sturdis.health.doctor.history import FEW, HOUR, History
-from sturdis.health.doctor.judge.outcomes import PUBLISHED_STALL, STALLED
 from sturdis.health.doctor.observe import history as observe_history
+from sturdis.health.doctor.rules.outcomes import PUBLISHED_STALL, STALLED
 from sturdis.model import providers
 from sturdis.model.bullmq.failures import FailedJob, failed_job, grouped
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
@@ -117,7 +117,7 @@ def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSam
     for sample in takewhile(lambda _sample: time.monotonic() < deadline, nonempty_samples):
         with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
             adds = _adds(link, sample.queue, limit, deadline)
-            by_queue[sample.queue] = replace(sample, twins=twins.among(adds))
+            by_queue[sample.queue] = replace(sample, twins=duplicate_jobs.among(adds))
     deadline = time.monotonic() + TWIN_SECONDS
     for sample in takewhile(lambda _sample: time.monotonic() < deadline, [*by_queue.values()]):
         with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
@@ -199,7 +199,7 @@ def _with_failures(
     return sample
 
 
-def _adds(link: Link, queue: Queue, limit: int, deadline: float) -> Iterator[twins.Add]:
+def _adds(link: Link, queue: Queue, limit: int, deadline: float) -> Iterator[duplicate_jobs.Add]:
     """Yield the newest jobs in each state until the monotonic deadline passes."""
     list_commands = [
         ("LRANGE", queue.key(part), 0, limit - 1) for part in ("wait", "paused", "active")
@@ -209,7 +209,7 @@ def _adds(link: Link, queue: Queue, limit: int, deadline: float) -> Iterator[twi
     ids = dict.fromkeys(
         job for reply in ask(link, [*list_commands, *zset_commands]) for job in strings(reply)
     )
-    for jobs in reader.read_fields(link, queue, list(ids), twins.FIELDS):
-        yield from filter(None, (twins.add_of(job.id, job.fields) for job in jobs))
+    for jobs in reader.read_fields(link, queue, list(ids), duplicate_jobs.FIELDS):
+        yield from filter(None, (duplicate_jobs.add_of(job.id, job.fields) for job in jobs))
         if time.monotonic() >= deadline:
             return

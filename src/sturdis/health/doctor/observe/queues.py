@@ -23,12 +23,12 @@ from sturdis.health.doctor.facts import (
     QueueSamples,
     Standstill,
 )
-from sturdis.health.doctor.judge.advice import sentences
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.health.doctor.observe.history import NO_KEY as NO_KEY  # noqa: PLC0414  released here
 from sturdis.health.doctor.observe.history import seconds_left
 from sturdis.health.doctor.observe.outcomes import Listener, with_outcomes
 from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.doctor.rules.advice import sentences
 from sturdis.model import providers
 from sturdis.model.bullmq import keys
 from sturdis.model.bullmq.coverage import Coverage

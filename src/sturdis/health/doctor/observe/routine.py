@@ -10,7 +10,7 @@ from sturdis.access.bullmq.known_queues import KnownQueues
 from sturdis.access.redis.client import Link
 from sturdis.health.doctor.facts import OVERDUE_SECONDS, Client, ServerActivity
 from sturdis.health.doctor.history import LOCK_ERRORS, WITHHELD
-from sturdis.health.doctor.judge import outcomes
+from sturdis.health.doctor.rules import outcomes
 from sturdis.model.bullmq.failures import REDACTION
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.facts import Unseen

@@ -9,8 +9,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.search import QueueSearch
+from sturdis.access.connect.server import Reached, enter
 from sturdis.access.local import clock, data_folder, process
-from sturdis.access.reach.server import Reached, enter
 from sturdis.access.redis import budget, client
 from sturdis.access.redis.client import LINK_SECONDS, Link
 from sturdis.errors import TargetError
@@ -25,14 +25,14 @@ from sturdis.health.doctor.facts import (
     QueueSamples,
     ServerActivity,
 )
-from sturdis.health.doctor.judge import crashes, transactions
-from sturdis.health.doctor.judge.data import DataFiles
-from sturdis.health.doctor.judge.refusals import BULLMQ_COMMANDS
-from sturdis.health.doctor.judge.server import RunningServer
 from sturdis.health.doctor.observe import activity as observe_activity
 from sturdis.health.doctor.observe import files as observe_files
 from sturdis.health.doctor.observe import queues as observe_queues
 from sturdis.health.doctor.observe.routine import Glance, Routine
+from sturdis.health.doctor.rules import crashes, transactions
+from sturdis.health.doctor.rules.client_errors import BULLMQ_COMMANDS
+from sturdis.health.doctor.rules.data import DataFiles
+from sturdis.health.doctor.rules.server import RunningServer
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.model import providers, servers
 from sturdis.model import replies as infos

@@ -21,7 +21,7 @@ from sturdis.health.verify.checks.check import (
     warned,
 )
 from sturdis.health.verify.checks.settings import SAVE_FIRST, restarting
-from sturdis.model.bullmq import releases
+from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.queues import FINISHED, QueueSnapshot
 from sturdis.model.facts import Refused, ServerFacts, Unseen
 from sturdis.model.report import Severity
@@ -181,17 +181,17 @@ def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
     )
     by_version: dict[str, list[str]] = {}
     for queue in queues:
-        if releases.defects(queue.release, by_sentinels=may_have_sentinels):
+        if bullmq_versions.defects(queue.release, by_sentinels=may_have_sentinels):
             by_version.setdefault(queue.release, []).append(str(queue.queue))
     if not by_version:
         return _no_defect(facts, queues)
     upgrades = (
-        f"from {version} to {releases.defects(version)[0].better} or newer"
+        f"from {version} to {bullmq_versions.defects(version)[0].better} or newer"
         for version in sorted(by_version)
     )
     evidence = []
     for version, names in sorted(by_version.items()):
-        bugs = releases.defects(version, by_sentinels=may_have_sentinels)
+        bugs = bullmq_versions.defects(version, by_sentinels=may_have_sentinels)
         description = ". ".join(capitalized(f"{bug.what} [{bug.reference}]") for bug in bugs)
         evidence.append(f"BullMQ {version} is used by {listed(names, QUEUES_SHOWN)}. {description}")
     return warned(
@@ -205,7 +205,7 @@ def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _no_defect(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> Judgement:
     """Return the result when no known bug applies. Passing requires every queue's version."""
-    if any(releases.defects(queue.release) for queue in queues):
+    if any(bullmq_versions.defects(queue.release) for queue in queues):
         number(facts, "connected_slaves")  # raises if Sentinel use cannot be determined
     result = _no_queue_affected(
         facts, queues, "was last opened by a BullMQ version with such a bug"

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from sturdis.access.kubernetes import owners, placement, troubles
-from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.access.kubernetes import owners, placement, pod_problems
+from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.health.verify.checks.advice import redeploy, step, steps
 from sturdis.health.verify.checks.check import (
     Check,
@@ -95,11 +95,11 @@ def _not_ready(spec: Spec, cluster: ClusterFacts) -> Judgement:
         events=cluster.events,
         logs=cluster.logs,
     )
-    for problem in troubles.troubles(state, cluster.commands):
+    for problem in pod_problems.troubles(state, cluster.commands):
         return failed(f"{name} is {phase}: {problem.what}: {problem.why}", problem.do)
     waiting = [
         f"container {status['name']}"
-        for status in troubles.container_statuses(pod)
+        for status in pod_problems.container_statuses(pod)
         if not status.get("ready")
     ]
     evidence = f"{name} is {phase}. Not ready: {', '.join(waiting) or 'the pod'}"

@@ -8,7 +8,7 @@ resolve those that have ended.
 from collections.abc import Iterable, Mapping
 
 from sturdis.health.doctor.diagnosis import RANKS, Diagnosis
-from sturdis.health.watch.judge.tracking import Tracked
+from sturdis.health.watch.alerting.tracking import Tracked
 from sturdis.health.watch.notices import Notice, fingerprint, key_of, urgency
 from sturdis.health.watch.rounds import UNREACHABLE
 

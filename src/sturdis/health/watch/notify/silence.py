@@ -6,7 +6,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from sturdis.errors import DataError, FormatError
-from sturdis.health.watch.judge.tracking import Tracked
+from sturdis.health.watch.alerting.tracking import Tracked
 from sturdis.health.watch.notices import Kind, Notice, is_problem
 from sturdis.model import formats
 

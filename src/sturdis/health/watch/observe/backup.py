@@ -14,8 +14,8 @@ from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.data.archive.stream.loss import deletions
 from sturdis.errors import SturdisError
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.judge import events
-from sturdis.health.watch.judge.events import Event
+from sturdis.health.watch.alerting import events
+from sturdis.health.watch.alerting.events import Event
 from sturdis.model import address
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.bullmq.queues import Queue, at_base

@@ -10,7 +10,7 @@ from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import Link, RefusedError, ask
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import AccessError, TargetError
-from sturdis.health.watch.stats.tally import Tally
+from sturdis.health.watch.stats.event_counts import Tally
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot, unfinished

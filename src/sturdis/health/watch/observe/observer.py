@@ -16,12 +16,12 @@ from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.doctor.observe.routine import Focus, Glance
 from sturdis.health.verify.checks import CHECKS
-from sturdis.health.watch.judge import rules, sampling, waiting
-from sturdis.health.watch.judge.tracking import Tracked
+from sturdis.health.watch.alerting import rules, sampling, waiting
+from sturdis.health.watch.alerting.tracking import Tracked
 from sturdis.health.watch.observe.event_reader import Feed
 from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.stats.event_counts import Tally, without_ids
 from sturdis.health.watch.stats.record import Record
-from sturdis.health.watch.stats.tally import Tally, without_ids
 from sturdis.model import formats, replies
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot

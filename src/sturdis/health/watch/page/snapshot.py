@@ -7,8 +7,8 @@ from contextlib import suppress
 from sturdis.errors import SturdisError
 from sturdis.health.doctor.diagnosis import Diagnoses
 from sturdis.health.doctor.observe.routine import Routine
+from sturdis.health.watch.alerting.events import Baseline
 from sturdis.health.watch.history import History, figures_of, memory_of
-from sturdis.health.watch.judge.events import Baseline
 from sturdis.health.watch.observe import backup
 from sturdis.health.watch.page import content
 from sturdis.health.watch.rounds import Round

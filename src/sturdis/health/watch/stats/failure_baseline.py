@@ -5,7 +5,7 @@ collects enough of them, the jobs are failing. Otherwise it closes, and only the
 the baseline.
 
 The invariant: the baseline holds neither the present nor an earlier incident. The exception is a
-failure rate that lasts for days, which judge/failing.py accepts as the new baseline. A gradual
+failure rate that lasts for days, which alerting/failing.py accepts as the new baseline. A gradual
 rise does get into the baseline, so that is limited by its long-term average (long_term.py).
 
 Times are Unix seconds by the server's clock.

@@ -16,18 +16,18 @@ from msgspec import Struct
 
 from sturdis.access.bullmq import discovery, events, queues
 from sturdis.access.bullmq.follow import Batch, Follower
-from sturdis.access.bullmq.releases import BULL
+from sturdis.access.bullmq.version_detection import BULL
 from sturdis.access.bullmq.waiting import Waiter
+from sturdis.access.connect import failover
+from sturdis.access.connect.connected_server import Reached
 from sturdis.access.local import clock
-from sturdis.access.reach import failover
-from sturdis.access.reach.reached import Reached
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RefusedError, info
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports.journal import capture, segments
 from sturdis.data.archive.exports.journal.capture import Reading
-from sturdis.data.archive.exports.journal.census import Census, Tally
+from sturdis.data.archive.exports.journal.change_poller import Census, Tally
 from sturdis.data.archive.exports.journal.rereader import Rereader
 from sturdis.data.archive.exports.journal.segments import Block
 from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS, Uploader

@@ -9,7 +9,7 @@ from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports.journal import capture
 from sturdis.data.archive.exports.journal.capture import Reading, Readings
-from sturdis.data.archive.exports.journal.relatives import Relatives
+from sturdis.data.archive.exports.journal.job_relations import Relatives
 from sturdis.data.archive.exports.journal.schedulers import Schedulers
 from sturdis.data.archive.exports.journal.segments import Block
 from sturdis.model.bullmq.events import Event

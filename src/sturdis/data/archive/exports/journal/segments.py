@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from sturdis.access.bullmq.releases import BULL
+from sturdis.access.bullmq.version_detection import BULL
 from sturdis.access.local import clock
 from sturdis.data.archive import layout
 from sturdis.data.archive.exports.records import parse_time

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from sturdis.access.bullmq import events, history, reader
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueuePart
 from sturdis.access.bullmq.lists import ListWalk
-from sturdis.access.bullmq.releases import BULL
 from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.access.bullmq.version_detection import BULL
 from sturdis.access.local import clock
 from sturdis.access.redis.client import Link, ask
 from sturdis.data.archive.exports import live, retention

@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from sturdis.access.bullmq.releases import BULL
+from sturdis.access.bullmq.version_detection import BULL
 from sturdis.data.archive.exports.journal.segments import Block
 from sturdis.data.archive.exports.ledger.verdicts import PACED_READS, Gap, pace
 from sturdis.data.archive.exports.records import QueueState

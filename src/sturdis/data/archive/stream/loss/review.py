@@ -21,11 +21,11 @@ from sturdis.data.archive.losses import MARKS, OF_ONE_QUEUE, Cause, Loss, LostQu
 from sturdis.data.archive.stores.key_periods import UNREADABLE
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.key_count import is_far_less, keys_at_end
-from sturdis.data.archive.stream.loss import census, deletions
-from sturdis.data.archive.stream.loss.accident_index import Index
-from sturdis.data.archive.stream.loss.census import Census
+from sturdis.data.archive.stream.loss import deletions, job_inventory
+from sturdis.data.archive.stream.loss.deletion_index import Index
 from sturdis.data.archive.stream.loss.deletions import Deletion, Detector, Event
 from sturdis.data.archive.stream.loss.expiries import Expiries
+from sturdis.data.archive.stream.loss.job_inventory import Census
 from sturdis.data.archive.stream.loss.replay import Replay, snapshot_before
 from sturdis.data.archive.stream.parsing import DELETES, Unit, Write, units
 from sturdis.errors import ArchiveError, suppress_codes
@@ -366,7 +366,9 @@ class _Reader:
         """
         time_ms = self._chain.snapshots[0].time_ms
         queues = [queue for queue in before.queues() if (queue.db or 0) not in before.staging]
-        comparisons = {queue: census.compare(queue, before, after, time_ms) for queue in queues}
+        comparisons = {
+            queue: job_inventory.compare(queue, before, after, time_ms) for queue in queues
+        }
         is_same_history = loss.position.startswith(self._chain.history)
         if not is_same_history:
             self._evaluate_eventless_queues(comparisons, before, after)
@@ -382,13 +384,14 @@ class _Reader:
         for verdict, unknown in (("lost", ""), ("unknown", NO_EVIDENCE)):
             matching = (queue for queue in queues if verdicts[queue] == verdict)
             lost = (
-                census.lost_jobs(queue, before, after, comparisons[queue]) for queue in matching
+                job_inventory.lost_jobs(queue, before, after, comparisons[queue])
+                for queue in matching
             )
             if missing := [lost_queue for lost_queue in lost if lost_queue.jobs]:
                 self._add_loss(replace(loss, queues=missing, unknown=unknown))
         lost_queues = (queue for queue in queues if verdicts[queue] == "lost")
         self._record_failed_job_loss(
-            loss, {queue: census.count_failed(queue, before, after) for queue in lost_queues}
+            loss, {queue: job_inventory.count_failed(queue, before, after) for queue in lost_queues}
         )
         return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
 
@@ -405,7 +408,7 @@ class _Reader:
         for queue, comparison in comparisons.items():
             if comparison.events is not None or not comparison.gone:
                 continue
-            census.locate_missing_jobs(
+            job_inventory.locate_missing_jobs(
                 queue, before, after, comparison=comparison, time_ms=first.time_ms
             )
             growth = after.get_id_counter(queue) - before.get_id_counter(queue)
@@ -497,8 +500,8 @@ class _Reader:
                 for queue in before.queues():
                     db = queue.db or 0
                     if (is_all or (b"FLUSHDB", db) in flushed) and db not in before.staging:
-                        loss.queues.append(census.lost_jobs(queue, before))
-                        failed[queue] = census.count_failed(queue, before)
+                        loss.queues.append(job_inventory.lost_jobs(queue, before))
+                        failed[queue] = job_inventory.count_failed(queue, before)
         except _UnreadableError as error:
             loss.queues = []
             loss.unknown = str(error)
@@ -619,11 +622,11 @@ class _Returns:
         if (located := self._owners.locate(args[1])) is None:
             return
         try:
-            fields = census.hash_fields(name, args)
+            fields = job_inventory.hash_fields(name, args)
         except (ValueError, IndexError):  # the payload of a newer server
             return
         queue, suffix = located
-        timestamp = census.timestamp_of(fields)
+        timestamp = job_inventory.timestamp_of(fields)
         for lost in self._missing.get((db, queue.base), ()):
             if suffix == MARKS:
                 lost.apply_restore_markers(fields.items())

@@ -17,8 +17,8 @@ from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.losses import MARKS, Cause, EventId, Events, LostQueue
 from sturdis.data.archive.stores.key_periods import UNREADABLE
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss import census
-from sturdis.data.archive.stream.loss.census import Census, Job
+from sturdis.data.archive.stream.loss import job_inventory
+from sturdis.data.archive.stream.loss.job_inventory import Census, Job
 from sturdis.data.archive.stream.loss.replay import Replay
 from sturdis.errors import ArchiveError
 from sturdis.model.bullmq.events import order
@@ -107,10 +107,10 @@ def _compare(store: Store, chain: Chain, link: Link) -> Iterator[tuple[Cause, Lo
             if (queue.db or 0) in before.staging or not before.has_unfinished(queue):
                 continue
             after.read_queue(queue, (job for job in before.jobs(queue) if not job.is_finished))
-            comparison = census.compare(queue, before, after, clock.now_ms())
+            comparison = job_inventory.compare(queue, before, after, clock.now_ms())
             if not (comparison.was_drained or comparison.was_rolled_back):
                 continue
-            lost = census.lost_jobs(queue, before, after, comparison)
+            lost = job_inventory.lost_jobs(queue, before, after, comparison)
             if lost.schedulers and _has_schedulers(link, queue, len(lost.schedulers)):
                 lost.schedulers.clear()
             if lost.jobs:

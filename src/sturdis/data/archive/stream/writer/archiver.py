@@ -19,7 +19,7 @@ from sturdis.data.archive.notices import Failed, Interrupted, Notice, Position, 
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import ExistsError, Store, is_guarded
 from sturdis.data.archive.stream import damage, stale_snapshot
-from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
 from sturdis.data.archive.stream.primary import QUIET_SECONDS
 from sturdis.data.archive.stream.writer import succession
 from sturdis.data.archive.stream.writer.indexer import Indexer

@@ -1,7 +1,7 @@
 """Update the bulk deletion index of a running backup in a background thread.
 
 The index is stored in parts, and holds traces: summaries of the writes that delete jobs, or that
-pause or resume a queue. See data/archive/stream/loss/accident_index.py.
+pause or resume a queue. See data/archive/stream/loss/deletion_index.py.
 """
 
 import time
@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.layout import Chain, Segment
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss import accident_index
-from sturdis.data.archive.stream.loss.accident_index import ANY_PREFIX, Counter, Part
+from sturdis.data.archive.stream.loss import deletion_index
+from sturdis.data.archive.stream.loss.deletion_index import ANY_PREFIX, Counter, Part
 from sturdis.data.archive.stream.loss.deletions import Detector, Trace
 from sturdis.data.archive.stream.loss.review import Quiet
 from sturdis.data.archive.stream.writer.integrity import SECONDS_FOR_AN_OBJECT
@@ -125,9 +125,9 @@ class Indexer:
 
     def _open(self, chain: str, start: int) -> None:
         """Continue the last stored part of a chain's index, or begin a new one at an offset."""
-        names = accident_index.names(self._store).get(chain, ())
+        names = deletion_index.names(self._store).get(chain, ())
         last = next(
-            filter(None, (accident_index.load(self._store, name) for name in names[::-1])), None
+            filter(None, (deletion_index.load(self._store, name) for name in names[::-1])), None
         )
         self._chain, self._part = chain, last or Part(start=start, end=start)
         self._saved_end, self._counted_to, self._removing = self._part.end, 0, set()
@@ -140,7 +140,7 @@ class Indexer:
 
     def _catch_up(self) -> None:
         """Index what was stored before this process began, or while the thread was busy."""
-        unread = accident_index.between(self._load_chain(), self._part.end)
+        unread = deletion_index.between(self._load_chain(), self._part.end)
         for stored in unread.segments:  # one at a time: reading ahead would take memory
             for segment in segments.read_intact(self._store, replace(unread, segments=(stored,))):
                 self._checkpoint()
@@ -157,7 +157,7 @@ class Indexer:
         if head.end <= part.end:
             return
         try:
-            traces = [*accident_index.scan((segment,), self._detector)]
+            traces = [*deletion_index.scan((segment,), self._detector)]
         except (ValueError, IndexError):  # leave it unindexed, so that a search reads it
             return
         self._losses.note(
@@ -228,5 +228,5 @@ class Indexer:
         """Save the index if `size` bytes, or `SAVE_SEGMENTS` segments, are unsaved."""
         unsaved = self._part.end - self._saved_end
         if self._chain and (unsaved >= size or self._unsaved_segments >= SAVE_SEGMENTS):
-            accident_index.save(self._store, self._chain, self._part)
+            deletion_index.save(self._store, self._chain, self._part)
             self._saved_end, self._unsaved_segments = self._part.end, 0

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss import review, shrinkage
+from sturdis.data.archive.stream.loss import loss_detection, review
+from sturdis.data.archive.stream.loss.loss_detection import Shrinkage
 from sturdis.data.archive.stream.loss.review import Quiet, Review
-from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
 from sturdis.errors import SturdisError
 
 SAVE_SECONDS = 60.0
@@ -132,7 +132,7 @@ class LossWatch:
                 quiet=self._quiet,
                 checkpoint=self._checkpoint,
             )
-            job_losses = [shrinkage.of_jobs(loss) for loss in current.losses]
+            job_losses = [loss_detection.of_jobs(loss) for loss in current.losses]
             self._compare_keys(current, sizes)
         except _StoppedError:
             return
@@ -149,10 +149,10 @@ class LossWatch:
         """Check each new chain for a drop in key count, and recheck while any drop persists."""
         if self._key_losses or self._compared_chain != current.chain:
             chains = layout.chains(sizes.items())
-            key_losses = list(shrinkage.of_keys(self._store, chains, current.explained))
+            key_losses = list(loss_detection.of_keys(self._store, chains, current.explained))
             for recovered in (loss for loss in self._key_losses if loss not in key_losses):
                 if any(chain.name == recovered.chain for chain in chains):
-                    shrinkage.note_recovery(self._store, recovered)
+                    loss_detection.note_recovery(self._store, recovered)
             self._key_losses, self._compared_chain = key_losses, current.chain
 
     def _save(self, current: Review, job_losses: list[Shrinkage]) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from sturdis.access.redis import client, link_errors
+from sturdis.access.redis import client, connection_errors
 from sturdis.data.archive import layout, rollbacks, segments
 from sturdis.data.archive.layout import Chain, Place, SegmentHead, SegmentObject, SnapshotRecord
 from sturdis.data.archive.lease import other_writer
@@ -160,7 +160,7 @@ class Session:
                 try:
                     self._follow(server, pending)
                 except StreamError as error:
-                    raise link_errors.not_heard(archiver.address, str(error)) from error
+                    raise connection_errors.not_heard(archiver.address, str(error)) from error
                 finally:
                     if not archiver.lease.is_lost:
                         self._flush(pending)
@@ -179,7 +179,7 @@ class Session:
         if isinstance(reply, FullResync):
             return self._start_chain(server, reply), True
         if position is None:
-            raise link_errors.not_heard(
+            raise connection_errors.not_heard(
                 self._archiver.address, "it answered PSYNC ? with +CONTINUE"
             )
         if reply.history != position.history and self._archiver.known != position.chain:

@@ -1,0 +1,98 @@
+"""Routes a user-supplied Redis command to the right server."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from sturdis.access.connect import login
+from sturdis.access.connect.server import Reached, enter, locate, reach
+from sturdis.model.address import Address
+from sturdis.model.commands import Commands
+from sturdis.model.replies import Reply
+from sturdis.model.spec import Spec
+from sturdis.model.target import CHANGING, ClusterRequest, TargetRequest
+
+OF_A_SENTINEL = frozenset(
+    {"acl", "auth", "client", "command", "info", "ping", "publish", "role", "sentinel", "shutdown"}
+)
+"""Commands that are sent to a sentinel itself and never to its master, such as SHUTDOWN."""
+
+
+@contextmanager
+def receiver(
+    name: str,
+    target: TargetRequest | ClusterRequest | str | None,
+    spec: Spec | None,
+    *,
+    redis_url: bool = False,
+) -> Iterator[Reached]:
+    """Yield the server for the command `name`: the target, or a sentinel's master.
+
+    Raises:
+        SturdisError: As for `reach`.
+    """
+    if isinstance(target, ClusterRequest):
+        with reach(target, spec) as server:
+            yield server
+        return
+    resolved = locate(target, redis_url=redis_url)
+    identity = login.identify(resolved.address)
+    if identity.mode == "sentinel" and name.lower() in OF_A_SENTINEL:
+        address = identity.address
+        yield Reached(
+            address=address,
+            name=str(address),
+            commands=resolved.commands,
+            kind="sentinel itself",
+            origin=resolved.origin,
+            masters=(),
+        )
+    else:
+        yield enter(resolved, identity)
+
+
+def call(
+    words: Sequence[str | bytes],
+    target: TargetRequest | ClusterRequest | str | None = None,
+    spec: Spec | None = None,
+    *,
+    db: int | None = None,
+) -> Reply:
+    """Return the target's reply to one Redis command, however long it takes.
+
+    Args:
+        words: The command.
+        target: An address, or a deployment in a cluster; None: the running `up`, else REDIS_URL.
+        spec: The spec of a deployment in a cluster; None: `load_spec()`.
+        db: The database; None uses the one in the address.
+
+    Raises:
+        UsageError: The address is invalid, or a TLS file cannot be used.
+        TargetError: There is no target, or several, or it does not answer as Redis.
+        AccessError: The server refuses the credentials.
+        ClusterError: There is no such cluster or pod, or the user may not reach its port.
+    """
+    name = words[0] if isinstance(words[0], str) else words[0].decode(errors="replace")
+    with (
+        receiver(name, target, spec, redis_url=_takes_redis_url(target)) as server,
+        server.link(server.address.with_db(db), reply_seconds=None) as conn,
+    ):
+        return conn.call(*words)
+
+
+@contextmanager
+def reach_as_released(
+    target: TargetRequest | ClusterRequest | str | None, spec: Spec | None
+) -> Iterator[tuple[Address, str, Commands]]:
+    """Connect and yield the backward-compatible (address, name, `Commands`) tuple.
+
+    REDIS_URL is the fallback target, unless the command changes data.
+
+    Raises:
+        SturdisError: As for `reach`.
+    """
+    with reach(target, spec, redis_url=_takes_redis_url(target)) as server:
+        yield server.address, server.name, server.commands
+
+
+def _takes_redis_url(target: TargetRequest | ClusterRequest | str | None) -> bool:
+    return not isinstance(target, TargetRequest) or target.verb[0] not in CHANGING

@@ -1,0 +1,126 @@
+"""Describes an authenticated server: its kind, addresses and supported operations."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Literal
+
+from sturdis.access.redis.client import REPLY_SECONDS, Link
+from sturdis.access.redis.cluster import ClusterLink
+from sturdis.errors import TargetError
+from sturdis.model import providers
+from sturdis.model.address import Address, Sentinels, covering
+from sturdis.model.commands import Commands
+from sturdis.model.slots import SlotMap
+from sturdis.model.target import RunningUp
+
+if TYPE_CHECKING:
+    from sturdis.access.connect.pod import Container
+
+Kind = Literal["single", "replica", "sentinel", "cluster", "pod", "sentinel itself"]
+"""`sentinel` is the master of a Sentinel group, and only `cli` gets a `sentinel itself`. `cluster`
+is a Redis Cluster, not Kubernetes."""
+
+
+@dataclass(frozen=True)
+class Reached:
+    """A server that has accepted our login."""
+
+    address: Address
+    """The address with credentials: a Sentinel group's master, or the named node of a Cluster."""
+    name: str
+    """The server's name in messages."""
+    commands: Commands
+    """Builds suggested commands for the same server."""
+    kind: Kind
+    origin: str
+    """The source of the address, such as `REDIS_URL` or `the command line`."""
+    masters: tuple[Address, ...]
+    """The servers to read for the whole data set: `address` alone, except in a Cluster."""
+    unreached: Mapping[str, str] = field(default_factory=dict)
+    """Unreachable parts of a Redis Cluster, each mapped to the reason."""
+    slots: SlotMap | None = None
+    """The Redis Cluster slot map, if the user is allowed to list the nodes."""
+    replica_of: str = ""
+    """HOST:PORT of its master, if it is a replica."""
+    sentinels: Sentinels | None = None
+    running: RunningUp | None = None
+    """The `sturdis up` process that manages this server, if any."""
+    container: "Container | None" = None
+    """Its container, if it is in a pod."""
+
+    def __iter__(self) -> Iterator[Any]:
+        """Unpack as (address, name, commands) for compatibility with `verify.run.reach`."""
+        return iter((self.address, self.name, self.commands))
+
+    def without_db(self) -> "Reached":
+        """Return a copy that is not restricted to a single database."""
+        display_address = self.commands.address
+        return replace(
+            self,
+            address=self.address.without_db(),
+            name=covering(self.name),
+            commands=replace(self.commands, address=display_address and covering(display_address)),
+            masters=tuple(master.without_db() for master in self.masters),
+        )
+
+    @property
+    def provider(self) -> providers.Provider | None:
+        """The managed service that hosts the server, or None if none is recognized."""
+        return providers.of(self.address)
+
+    @property
+    def description(self) -> str:
+        """The server's name and the source of its address, as shown in a plan."""
+        detail = ""
+        if self.kind == "sentinel" and self.sentinels is not None:
+            detail = f", the master of {self.sentinels.master_name}"
+        elif self.kind == "sentinel itself":
+            detail = ", a sentinel"
+        elif self.kind == "cluster":
+            detail = ", a Redis Cluster node"
+        return f"{self.name}{detail} (from {self.origin})"
+
+    def link(
+        self,
+        master: Address | None = None,
+        *,
+        reply_seconds: float | None = REPLY_SECONDS,
+        life_seconds: float | None = None,
+    ) -> Link:
+        """Connect to `address`, or to one of `masters`. In a Cluster the link follows redirects.
+
+        Raises:
+            SturdisError: As for `Link`.
+        """
+        connect = ClusterLink if self.kind == "cluster" else Link
+        address = master or self.address
+        return connect(address, reply_seconds=reply_seconds, life_seconds=life_seconds)
+
+    def require_master(self, verb: str) -> None:
+        """Raise an error if the server is a replica. Used by commands that write.
+
+        Raises:
+            TargetError: `target.replica`.
+        """
+        if self.kind == "replica":
+            raise TargetError(
+                "target.replica",
+                f"{self.name} is a replica, but `{verb}` requires the master",
+                why=f"it replicates from {self.replica_of or 'another server'}",
+                do="pass the address of the master, or of one of its sentinels",
+            )
+
+    def require_one_server(self, verb: str, instead: str) -> None:
+        """Reject a Redis Cluster for a single-server command, suggesting `instead` as the fix.
+
+        Raises:
+            TargetError: `target.cluster`.
+        """
+        if self.kind == "cluster":
+            raise TargetError(
+                "target.cluster",
+                f"`{verb}` does not support Redis Cluster, and {self.name} is a cluster node",
+                why=f"each master holds only part of the keys, and `{verb}` works on a single "
+                "server",
+                do=instead,
+            )

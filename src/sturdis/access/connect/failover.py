@@ -1,0 +1,52 @@
+"""Finds a server's current address after a failover, for long-running commands."""
+
+from dataclasses import replace
+
+from sturdis.access.connect import login
+from sturdis.access.connect.connected_server import Reached
+from sturdis.access.redis import sentinels
+from sturdis.errors import AccessError, TargetError
+from sturdis.model.address import Address
+
+
+def can_fail_over(server: Reached) -> bool:
+    """Return whether another server takes over when this one fails."""
+    return server.kind in ("sentinel", "cluster")
+
+
+def sentinel_addresses(server: Reached) -> list[Address]:
+    """Return the reachable sentinels, each with the credentials that it accepts."""
+    candidates = server.sentinels.addresses if server.sentinels else ()
+    credentials = replace(server.address, db=0, path="", password_offered=True)
+    addresses = (
+        _log_in(replace(credentials, host=address.host, port=address.port))
+        for address in candidates
+    )
+    return [address for address in addresses if address]
+
+
+def current_address(server: Reached) -> Address:
+    """Return the master reported by the sentinels, or a reachable Redis Cluster node.
+
+    The fallback is the address that was first reached.
+    """
+    if server.kind == "cluster":
+        nodes = map(_log_in, (server.address, *server.masters))
+        return next(filter(None, nodes), server.address)
+    if server.kind != "sentinel" or server.sentinels is None:
+        return server.address
+    name = server.sentinels.master_name
+    views = (
+        sentinels.ask(str(address), address, name)[0] for address in sentinel_addresses(server)
+    )
+    if master := sentinels.named_in(views):
+        host, _colon, port = master.rpartition(":")
+        return replace(server.address, host=host, port=int(port))
+    return server.address
+
+
+def _log_in(address: Address) -> Address | None:
+    try:
+        return login.identify(address).address
+    except (AccessError, TargetError):
+        return None

@@ -1,0 +1,188 @@
+"""Resolves a request to a server, logs in, and detects its topology."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from msgspec import structs
+
+from sturdis.access.connect import login, sentinel
+from sturdis.access.connect.connected_server import Kind, Reached
+from sturdis.access.connect.login import Identity
+from sturdis.access.local import dotenv, passwords
+from sturdis.access.local.server_registry import resolve
+from sturdis.access.redis import client
+from sturdis.errors import AccessError, TargetError, UsageError
+from sturdis.model import providers
+from sturdis.model.address import APPLICATION_PASSWORD_VARIABLE, PASSWORD_VARIABLE, URL_VARIABLE
+from sturdis.model.spec import Spec
+from sturdis.model.spec.load import load_spec
+from sturdis.model.target import (
+    APPLICATION_VARIABLES,
+    ClusterRequest,
+    ResolvedTarget,
+    TargetRequest,
+    choose,
+)
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
+
+__all__ = ["Reached", "at_address", "enter", "locate", "reach"]
+
+
+def locate(
+    target: TargetRequest | str | None, *, reads_only: bool = False, redis_url: bool = False
+) -> ResolvedTarget:
+    """Resolve a target request to an address, without connecting.
+
+    Args:
+        target: The request, or an address; None: STURDIS_TARGET, else the running `up`.
+        reads_only: The caller changes nothing, so REDIS_URL, REDIS_HOST and `.env` serve too.
+        redis_url: REDIS_URL serves although the caller changes something; it must then say so.
+
+    Raises:
+        UsageError: The address is invalid.
+        TargetError: `target.none` or `target.ambiguous`.
+    """
+    request = target if isinstance(target, TargetRequest) else TargetRequest(target)
+    fallbacks = APPLICATION_VARIABLES if reads_only else (URL_VARIABLE,) if redis_url else ()
+    request = replace(request, fallbacks=fallbacks)
+    try:
+        resolved = resolve(request)
+    except TargetError as error:
+        may_fall_back = reads_only and error.code == "target.none"
+        if not (may_fall_back and request.dotenv and request.on_dotenv):
+            raise
+        resolved = _from_dotenv(request, Path(request.dotenv))
+        request.on_dotenv(f"Using {resolved.address} from {resolved.origin}")
+    logger.debug("address: %s, from %s", resolved.address.without_login(), resolved.origin)
+    if resolved.running and resolved.running.at.password_file and resolved.address.password is None:
+        with suppress(AccessError):  # the login then asks for the password
+            password = passwords.read_password(resolved.running.at.password_file).password
+            return structs.replace(resolved, address=replace(resolved.address, password=password))
+    return resolved
+
+
+def _from_dotenv(request: TargetRequest, path: Path) -> ResolvedTarget:
+    variables = dotenv.server_variables(path.absolute())
+    cli_password_file = request.commands.password_file
+    has_password = request.password or os.environ.get(PASSWORD_VARIABLE)
+    if variables[APPLICATION_PASSWORD_VARIABLE] and not has_password:
+        # Suggested commands that change data do not read the file, so they ask for the password.
+        request = replace(request, commands=replace(request.commands, password_file="-"))  # noqa: S106
+    try:
+        resolved = choose(replace(request, dotenv=None), {**os.environ, **variables}, ())
+    except UsageError as error:
+        error.what = f"{path}: {error.what}"
+        raise
+    commands = resolved.commands
+    # Alerts are read on other machines, so their commands need the address.
+    if request.verb[0] != "watch":
+        cli_commands = replace(commands, address=None, password_file=cli_password_file)
+        commands = replace(commands, implied=(commands.address, cli_commands))
+    return structs.replace(resolved, commands=commands, origin=f"{resolved.origin} in {path}")
+
+
+def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
+    """Log in to a server that was located, or to its master if it is a sentinel.
+
+    Call this again after a failover to find the new master. Pass `identity` to reuse an earlier
+    login.
+
+    Raises:
+        TargetError: No Redis answers; `target.sentinel`.
+        AccessError: The server refuses the credentials.
+    """
+    identity = identity or login.identify(found.address)
+    commands, running = found.commands, found.running
+    group = running.at.sentinels if running else None
+    if identity.mode == "sentinel":
+        identity, group = sentinel.follow(found, identity.address)
+    address = identity.address
+    provider = providers.of(address)
+    if found.on_billed and provider and provider.bills_commands:
+        found.on_billed(provider.name, identity.keys)
+    if found.on_eviction_risk:
+        found.on_eviction_risk(identity.eviction_risk)
+    requested_address = replace(
+        address, host=found.address.host, port=found.address.port, path=found.address.path
+    )
+    # Only logging in reveals whether a single value before the @ is a username or a password.
+    if found.address.lone_user and commands.address:
+        password_file = "-" if address.username is None else commands.password_file
+        commands = replace(commands, address=str(requested_address), password_file=password_file)
+    if requested_address != address:  # advice names the sentinel, and so survives a failover
+        commands = replace(
+            commands,
+            address=str(requested_address),
+            master_of=(str(requested_address), str(address)),
+        )
+    kind: Kind = "replica" if identity.is_replica else "sentinel" if group else "single"
+    server = Reached(
+        address=address, name=str(address), commands=commands, kind=kind, origin=found.origin, masters=(address,),
+        replica_of=identity.master, sentinels=group, running=running,
+    )  # fmt: skip
+    logger.debug(
+        "using %s (%s, %s), database %d", address.without_login(), identity.mode, kind, address.db
+    )
+    if identity.mode != "cluster":
+        return server
+    from sturdis.access.redis import topology
+
+    masters, unreached, slots = topology.find_masters(address)
+    return replace(server, kind="cluster", masters=masters, unreached=unreached, slots=slots)
+
+
+def at_address(
+    target: TargetRequest | str | None,
+    *,
+    reads_only: bool = False,
+    redis_url: bool = False,
+) -> Reached:
+    """Locate a server outside Kubernetes, and log in; arguments as for `locate`.
+
+    Raises:
+        SturdisError: As for `locate` and `enter`.
+    """
+    return enter(locate(target, reads_only=reads_only, redis_url=redis_url))
+
+
+@contextmanager
+def reach(
+    target: TargetRequest | ClusterRequest | str | None,
+    spec: Spec | None,
+    *,
+    reads_only: bool = False,
+    redis_url: bool = False,
+) -> Iterator[Reached]:
+    """Connect to a server by address or in a pod, closing any port forward on exit.
+
+    Raises:
+        SturdisError: As for `at_address`.
+        ClusterError: There is no such cluster or pod, or the user may not reach its port.
+    """
+    if not isinstance(target, ClusterRequest):
+        yield at_address(target, reads_only=reads_only, redis_url=redis_url)
+        return
+    from sturdis.access.connect.pod import ReachedPod
+    from sturdis.access.kubernetes.api import connect
+
+    with (
+        connect(target, spec or load_spec()) as (cluster, resolved_spec),
+        ReachedPod(cluster, resolved_spec, target.password) as pod,
+        pod.translate_errors(),
+    ):
+        address = client.admitted(pod.address)
+        origin = "the current context" if target.context is None else "--context"
+        yield Reached(
+            address=address,
+            name=str(pod),
+            commands=cluster.commands,
+            kind="pod",
+            origin=origin,
+            masters=(address,),
+            container=pod.container,
+        )

@@ -1,0 +1,56 @@
+"""Remembers which server binary last ran on each data folder, in the user's state folder.
+
+A data folder may come from anybody, so nothing inside it may decide which program is executed.
+"""
+
+import contextlib
+import os
+from pathlib import Path
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from sturdis.access import system
+from sturdis.access.local import files, server_registry
+from sturdis.model import formats
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    program: str
+    """The binary's path, percent-encoded because paths need not be valid UTF-8."""
+    format: int = formats.FIRST
+
+
+def remember(folder: Path, program: str) -> None:
+    """Record that `program` runs on the data in `folder`; a failure to write is ignored.
+
+    Raises:
+        FormatError: `format.newer`: a newer entry is not overwritten.
+    """
+    recall(folder)
+    with contextlib.suppress(OSError):
+        path = server_registry.record_path("servers", folder)
+        temporary = path.with_name(f".{os.getpid()}")
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        temporary.unlink(missing_ok=True)
+        entry = _Entry(quote(os.fsencode(program)))
+        files.write_durably(temporary, msgspec.json.encode(entry), private=True)
+        temporary.replace(path)
+
+
+def recall(folder: Path) -> str | None:
+    """Return the path of the binary last run on a data directory, or None if unknown.
+
+    Raises:
+        FormatError: `format.newer`.
+    """
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        path = server_registry.record_path("servers", folder)
+        if path.lstat().st_uid != system.user_id():  # sudo may leave HOME as it was
+            return None
+        if path.is_symlink():  # as earlier releases stored it
+            return str(path.readlink())
+        content = files.read_small(path, follow=False)
+        formats.require_readable(str(path), content)
+        return unquote(msgspec.json.decode(content, type=_Entry).program, errors="surrogateescape")
+    return None

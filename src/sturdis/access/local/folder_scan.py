@@ -1,0 +1,282 @@
+"""Inspects a data folder: which data files it holds, their age, and which server runs on it.
+
+All commands base their advice about a directory on `survey`, which keeps them consistent.
+"""
+
+import contextlib
+import os
+import re
+import sys
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+
+from sturdis.access.local import ports, process
+from sturdis.model import servers
+from sturdis.model.aof.guard import SINGLE_FILE, SNAPSHOT
+from sturdis.model.aof.legacy_formats import FolderServer, FolderSurvey, StoredData, copy_names
+from sturdis.model.facts import OldSnapshot
+
+PROCESSES = Path("/proc")
+
+COMMAND = re.compile(rb"\*[0-9]+\r\n\$|#TS:")
+"""Matches the start of an append-only file that has no RDB preamble."""
+
+SERVER = re.compile(r"(redis|valkey|keydb)\d*-server")
+
+SENTINEL = re.compile(r"--sentinel\b|\[sentinel\]|\b(redis|valkey)-sentinel[\0 ]")
+"""Matches a sentinel's command line, but not a path that merely contains the word."""
+
+LISTENS = b"0A"
+"""The state of a socket in /proc/net/tcp that accepts connections."""
+
+
+def survey(folder: Path) -> FolderSurvey:
+    """Inspect a data folder without changing it.
+
+    Raises:
+        OSError: It cannot be read.
+    """
+    names = frozenset(path.name for path in folder.iterdir())
+    server, hidden = find_server(folder)
+    copy = free_copy(str(folder.absolute()))
+    return FolderSurvey(
+        folder=str(folder),
+        names=names,
+        data=stored(folder),
+        server=server,
+        hidden=hidden,
+        copy=copy,
+    )
+
+
+def free_copy(path: str) -> str:
+    """Return an unused path, beside `path`, for a backup of it."""
+    return next(name for name in copy_names(path) if not os.path.lexists(name))
+
+
+def read_head(path: Path) -> bytes:
+    """Return the first `HEAD_BYTES` of a file."""
+    with path.open("rb") as file:
+        return file.read(servers.HEAD_BYTES)
+
+
+def old_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
+    """Describe the RDB file at `path`, which the next save overwrites; None if there is none.
+
+    With `appendonly yes`, the server ignores the snapshot, starts an empty AOF and appears healthy.
+
+    Args:
+        path: Where the server writes its snapshots.
+        parts: The folder of its append-only file.
+
+    Raises:
+        OSError: This user may not look.
+    """
+    try:
+        head = read_head(path)
+    except FileNotFoundError:
+        return None
+    created_at = _began_empty(parts)
+    is_older = (servers.created(head) or 0) <= created_at
+    keys = servers.count_keys(head) if servers.format_of(head) else 0
+    is_left_out = bool(created_at) and is_older and keys != 0
+    return OldSnapshot(str(path), free_copy(str(path)), keys, is_left_out)
+
+
+def stored(folder: Path) -> tuple[StoredData, ...]:
+    """Return the data in a folder, the newest first.
+
+    Raises:
+        OSError: It cannot be read.
+    """
+    newest_first = sorted(
+        (*_files(folder), *_multi_part_aofs(folder)),
+        # Within the same second prefer the AOF, which may have writes from after the snapshot
+        # began.
+        key=lambda data: (
+            -data.written,
+            data.is_snapshot,
+            data.name not in (SINGLE_FILE, SNAPSHOT),
+        ),
+    )
+    return tuple(newest_first)
+
+
+def _files(folder: Path) -> Iterator[StoredData]:
+    """Yield the RDB files and single-file AOFs in a folder, recognised by their content."""
+    names = {path.name for path in folder.iterdir()}
+    for path in folder.iterdir():
+        if path.name.startswith("temp-") or _is_copy(path.name, names) or not path.is_file():
+            continue
+        try:
+            head = read_head(path)
+        except PermissionError:  # A caller that needs this file reports the error.
+            continue
+        if path.suffix == ".rdb" and (servers.format_of(head) or path.name == SNAPSHOT):
+            yield StoredData(path.name, servers.created(head) or 0, servers.count_keys(head))
+        elif path.name == SINGLE_FILE or COMMAND.match(head) or servers.format_of(head):
+            yield StoredData(path.name, int(path.stat().st_mtime))
+
+
+def _multi_part_aofs(folder: Path) -> Iterator[StoredData]:
+    """Yield the multi-part AOFs in subfolders, whatever `appenddirname` is."""
+    names = {path.name for path in folder.iterdir()}
+    for path in folder.glob("*/*.manifest"):
+        is_copy = _is_copy(path.parent.name, names)
+        if path.name.startswith("temp-") or is_copy or not path.is_file():
+            continue
+        # A caller that needs this file reports the error.
+        with contextlib.suppress(PermissionError):
+            with path.open("rb") as file:
+                is_manifest = file.read(5) == b"file "
+            if is_manifest:
+                times = [item.lstat().st_mtime for item in path.parent.iterdir()]
+                name = str(path.relative_to(folder))
+                yield StoredData(name, int(max(times)), began_empty=_began_empty(path.parent))
+
+
+def _is_copy(name: str, names: Collection[str]) -> bool:
+    """Return whether a name is that of a copy beside its original, such as dump.rdb.bak."""
+    return any(name.startswith(f"{original}.") for original in names)
+
+
+def _began_empty(parts: Path) -> int:
+    """Return the creation time of the AOF's only base file if that has no keys; otherwise 0.
+
+    Raises:
+        OSError: This user may not look.
+    """
+    try:
+        bases = [path for path in parts.iterdir() if path.name.endswith(".base.rdb")]
+    except FileNotFoundError:
+        return 0
+    if len(bases) != 1:
+        return 0
+    head = read_head(bases[0])
+    return (servers.created(head) or 0) if servers.is_empty(head) else 0
+
+
+def find_server(folder: Path) -> tuple[FolderServer | None, tuple[int, ...]]:
+    """Return the server using a directory, and the PIDs of servers that cannot be inspected."""
+    pids, hidden = servers_on(folder)
+    return (describe(pids[0]), ()) if pids else (None, hidden)
+
+
+def all_servers() -> Iterator[int]:
+    """Yield the pids of all Redis, Valkey and KeyDB servers, recognised by process name."""
+    for path in PROCESSES.glob("[0-9]*"):
+        pid = int(path.name)
+        if SERVER.search(_read(pid, "comm")) and not SENTINEL.search(_read(pid, "cmdline")):
+            yield pid
+
+
+def servers_on(folder: Path) -> tuple[Sequence[int], tuple[int, ...]]:
+    """Return the PIDs of servers using a directory, and of servers that cannot be inspected.
+
+    A server makes its data directory its working directory at startup, even in a container.
+    """
+    pids, hidden = [], []
+    if not PROCESSES.is_dir():
+        return (), ()
+    dir_stat = folder.stat()
+    names = os.listdir(PROCESSES)  # noqa: PTH208  there may be thousands
+    for pid in sorted(int(name) for name in names if name.isdecimal()):
+        try:
+            working_directory = os.stat(f"{PROCESSES}/{pid}/cwd")  # noqa: PTH116  as above
+            if os.path.samestat(working_directory, dir_stat) and _is_server(pid):
+                pids.append(pid)
+        except PermissionError:
+            if SERVER.search(_read(pid, "comm")):
+                hidden.append(pid)
+        except OSError:  # it ended
+            continue
+    # Leave out children that a server forked to save.
+    return [pid for pid in pids if _parent(pid) not in pids], tuple(hidden)
+
+
+def _parent(pid: int) -> int:
+    """Return the parent PID, or 0 if the process has exited."""
+    fields = _read(pid, "stat").rpartition(")")[2].split()
+    return int(fields[1]) if fields else 0
+
+
+def owner(pid: int) -> int | None:
+    """Return the UID of a process, or None if it has exited."""
+    with contextlib.suppress(OSError):
+        return (PROCESSES / str(pid)).stat().st_uid
+    return None
+
+
+def _is_server(pid: int) -> bool:
+    """Return whether a process is a server with data, by its name or its threads."""
+    if SENTINEL.search(_read(pid, "cmdline")):
+        return False
+    if SERVER.search(_read(pid, "comm")):
+        return True
+    threads = (PROCESSES / str(pid) / "task").glob("*/comm")
+    return any(thread.read_text().startswith(process.NAME) for thread in threads)
+
+
+def _read(pid: int, name: str) -> str:
+    with contextlib.suppress(OSError):
+        return (PROCESSES / str(pid) / name).read_text(errors="replace")
+    return ""
+
+
+def describe(pid: int) -> FolderServer:
+    """Describe a server process: its address, whether it is in a container, and its data.
+
+    Raises:
+        OSError: It has ended, or is another user's.
+    """
+    open_files = _opened(pid)
+    port = min(_ports(pid, open_files, "tcp"), default=None)
+    in_container = _network(pid) != _network(os.getpid())
+    return FolderServer(
+        pid=pid,
+        address=f"redis://{ports.LOOPBACK}:{port}" if port else "",
+        is_contained=in_container,
+        has_file=any(name.endswith(".aof") for name in open_files),
+        keys=ports.count_keys(port) if port and not in_container else None,
+    )
+
+
+def _network(pid: int) -> str:
+    return str((PROCESSES / str(pid) / "ns/net").readlink())
+
+
+def listens(pid: int, port: int) -> bool:
+    """Return whether a process listens on `port`; False if it has exited, or is another user's.
+
+    Only Linux can show this. Other systems have no pid namespaces, so there the result is True.
+    """
+    if sys.platform != "linux":
+        return True
+    try:
+        open_files = _opened(pid)
+    except OSError:
+        return False
+    return any(port in _ports(pid, open_files, table) for table in ("tcp", "tcp6"))
+
+
+def _opened(pid: int) -> set[str]:
+    """Return the files and sockets that a process has open."""
+    open_files = set()
+    for path in (PROCESSES / str(pid) / "fd").iterdir():
+        with contextlib.suppress(OSError):
+            open_files.add(str(path.readlink()))
+    return open_files
+
+
+def _ports(pid: int, open_files: Collection[str], table: str) -> list[int]:
+    """Return the ports that a process listens on."""
+    listening = []
+    with contextlib.suppress(OSError), (PROCESSES / str(pid) / "net" / table).open("rb") as lines:
+        for line in lines:
+            _slot, local, _remote, state, *rest = line.split()
+            if state == LISTENS and f"socket:[{int(rest[5])}]" in open_files:
+                listening.append(int(local.rpartition(b":")[2], 16))
+            # Listeners come first, and thousands of connections may follow.
+            elif listening and state != LISTENS:
+                break
+    return listening

@@ -1,0 +1,120 @@
+"""Backups of a server's data, made before it syncs from a master that may lack some of it.
+
+Each is a data folder below `kept/` in the server's own.
+In pods, model/render/scripts/kept.sh does this.
+"""
+
+import contextlib
+import os
+import shutil
+import time
+from pathlib import Path
+
+from sturdis.access.local import data_folder, files
+from sturdis.access.local.data_folder import AOF_FOLDER, POSITION
+from sturdis.access.local.folder_scan import free_copy
+from sturdis.model.aof import guard
+from sturdis.model.aof.election import Holding
+
+DATA = (AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE)
+"""The files and folders that can hold a server's data."""
+
+EARLIER = ("former-master",)
+"""Backup directories used by older versions. They are listed but never removed."""
+
+
+def copies(folder: Path) -> list[Path]:
+    """Return the backups in a server's data directory, oldest first."""
+    candidates = [folder / name for name in EARLIER] + sorted(
+        (folder / guard.KEPT_FOLDER).glob("[0-9]*")
+    )
+    return [path for path in candidates if any(os.path.lexists(path / name) for name in DATA)]
+
+
+def keep(folder: Path, holding: Holding) -> tuple[str, tuple[str, ...]] | None:
+    """Back up the data of a stopped server.
+
+    Intact data is copied, so that the server can still be elected. Other data is moved.
+
+    Returns:
+        The backup's path, and the older backups pruned for it; None if there is nothing new to
+            save.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    aof_folder, position = folder / AOF_FOLDER, " ".join(map(str, holding.position))
+    is_intact = holding.state == "whole"
+    with data_folder.refusing(folder):
+        # Move dump.rdb too: a full sync leaves one, and the guard refuses a folder with only that.
+        moved = [] if is_intact else [name for name in DATA if (folder / name).exists()]
+        if is_intact and any(_is_same(aof_folder, backup) for backup in copies(folder)):
+            return None
+        if not is_intact and not moved:
+            return None
+        backups_dir = folder / guard.KEPT_FOLDER
+        backups_dir.mkdir(mode=0o700, exist_ok=True)
+        name = backups_dir / time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        path = Path(free_copy(str(name))) if name.exists() else name
+        temp_dir = backups_dir / "unfinished"
+        shutil.rmtree(temp_dir, ignore_errors=True)
+        temp_dir.mkdir(mode=0o700)
+        files.write_durably(temp_dir / POSITION, f"{position}\n".encode(), private=True)
+        if (folder / data_folder.RECORD).exists():
+            shutil.copy2(folder / data_folder.RECORD, temp_dir)
+        if is_intact:
+            copy_data(folder, temp_dir)
+        temp_dir.rename(path)
+        for data in moved:
+            (folder / data).rename(path / data)
+        for changed in (path, backups_dir, folder):
+            files.sync_folder(changed)
+        return str(path), _prune(backups_dir, path)
+
+
+def copy_data(source: Path, target: Path) -> None:
+    """Copy the append-only file of one data folder to another, durably and all at once."""
+    temp_dir = target / f"{AOF_FOLDER}.new"
+    shutil.rmtree(temp_dir, ignore_errors=True)
+    shutil.copytree(source / AOF_FOLDER, temp_dir)
+    for path in temp_dir.iterdir():
+        with path.open("rb") as file:
+            os.fsync(file.fileno())
+    files.sync_folder(temp_dir)
+    shutil.rmtree(target / AOF_FOLDER, ignore_errors=True)
+    temp_dir.rename(target / AOF_FOLDER)
+
+
+def _is_same(parts: Path, copy: Path) -> bool:
+    def listing(folder: Path) -> set[tuple[str, int, int]]:
+        stats = ((path.name, path.stat()) for path in folder.iterdir())
+        return {(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats}
+
+    return (copy / AOF_FOLDER).is_dir() and listing(parts) == listing(copy / AOF_FOLDER)
+
+
+def _prune(backups_dir: Path, newest: Path) -> tuple[str, ...]:
+    """Delete the older backups with the lowest positions, until count and size are in bounds."""
+    older = sorted((path for path in backups_dir.glob("[0-9]*") if path != newest), key=_position)
+    max_bytes = shutil.disk_usage(backups_dir).total // guard.KEPT_SHARE
+    removed = []
+    while older and (len(older) >= guard.MOST_KEPT or _size(backups_dir) > max_bytes):
+        shutil.rmtree(older[0])
+        removed.append(str(older.pop(0)))
+    return tuple(removed)
+
+
+def _position(copy: Path) -> tuple[list[int], str]:
+    """Return a backup's sort key: its replication position, then its name.
+
+    The position's sequence number outranks its election term, because a promoted backup has a later
+    term but less history.
+    """
+    with contextlib.suppress(OSError, ValueError):
+        term, sequence, after = map(int, (copy / POSITION).read_text().split())
+        return [sequence, term, after], copy.name
+    return [], copy.name
+
+
+def _size(folder: Path) -> int:
+    return sum(path.lstat().st_size for path in folder.rglob("*"))

@@ -1,0 +1,294 @@
+"""The options of `sturdis doctor` that change a server: --append-only, --heal, --free-memory."""
+
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+from sturdis.cli.doctor import plans
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import progress, screen
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import announce
+from sturdis.errors import CHECK_FAILED, OK
+from sturdis.text.units import counted, human_bytes
+
+if TYPE_CHECKING:
+    from sturdis.access.connect.connected_server import Reached
+    from sturdis.health.doctor.fixes.aof_activation import SwitchedOn
+    from sturdis.health.doctor.fixes.append_only import SwitchOnPlan
+    from sturdis.health.doctor.fixes.cleanup import CleanupPlan, Freed
+    from sturdis.health.doctor.fixes.heal import Healed, HealPlan
+    from sturdis.model.bullmq.coverage import Coverage
+    from sturdis.model.spec import Spec
+    from sturdis.model.target import ClusterRequest, TargetRequest
+
+
+class Change(ExitStack):
+    """Shows each plan and asks for confirmation; on exit, logs the confirmed plans.
+
+    Args:
+        output: Where plans are printed.
+        task: The name under which the change is logged.
+        option: The `doctor` option that requested the change.
+        yes: Whether to skip the confirmation prompt.
+        dry_run: Raise `PlanOnly` after showing a plan.
+    """
+
+    def __init__(
+        self, output: Output, task: str, option: str, *, yes: bool, dry_run: bool = False
+    ) -> None:
+        super().__init__()
+        self._dry_run = dry_run
+        self.plans: list[str] = []
+        """The plans printed during a dry run."""
+        self._output, self._task, self._option, self._yes = output, task, option, yes
+        self._server: Reached | None = None
+        self._details: dict[str, object] = {}
+        """The log entry of the plan that is being carried out."""
+        self._steps: list[str] = []
+        self._is_announced = False
+        self.callback(progress.clear)
+
+    @property
+    def origin(self) -> str:
+        """Where the target came from, such as the command line or an environment variable."""
+        return self._server.origin if self._server else ""
+
+    def on_connected(self, server: "Reached") -> None:
+        """Record the server that the change applies to."""
+        self._server = server
+
+    def on_scan_progress(self, coverage: "Coverage") -> None:
+        """Show the progress of the queue scan on a terminal."""
+        progress.show("Looking for queues", coverage.keys_searched, coverage.keys, "keys")
+
+    def confirm(self, plan: "SwitchOnPlan | HealPlan | CleanupPlan") -> None:
+        """Show a plan and ask the user to confirm it.
+
+        Raises:
+            UsageError: `usage.not_agreed`.
+        """
+        from sturdis.cli.queues.changes import logged, reporting_interrupt
+
+        if self._server and not self._is_announced:
+            announce(self._output, self._server)
+        plans.show(self._output, plan.outline)
+        if self._dry_run:
+            from sturdis.health.doctor.run import PlanOnly
+
+            self._is_announced = True
+            self.plans.append(str(plan))
+            raise PlanOnly
+        action = "deleted" if self._task == "clean" else "changed"
+        decline_message = f"nothing was {action}" + (
+            f" on {plan.target}" if self._is_announced else ""
+        )
+        self._is_announced = True
+        advice = f"to continue without being asked, run:\n  {plan.agreed}"
+        cli_output.ask("Continue?", yes=self._yes, refused=decline_message, do=advice)
+        self._steps = []
+        self._details = {"command": f"doctor {self._option}", "origin": self.origin}
+        if self._task == "clean":  # `cleanup.free_memory` writes the log itself
+            self.enter_context(reporting_interrupt(self._output, self._task, self._details, ""))
+        else:
+            self.enter_context(logged(self._output, self._task, plan.target, self._details))
+
+    def report_dry_run(self) -> int:
+        """Print the result of a dry run, and return the exit status."""
+        target = self._server.name if self._server else ""
+        return plans.report_dry_run(self._output, target, self.plans)
+
+    def on_step_done(self, step: str, label: str = "") -> None:
+        """Show and log a completed step."""
+        plans.show_done(self._output, label + step)
+        self._steps.append(step)
+        self._details["steps"] = self._steps
+
+    def on_deleted(self, jobs: int, events: int) -> None:
+        """Log how much was deleted so far."""
+        self._details.update(jobs=jobs, events=events)
+
+
+def switch_on(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    *,
+    yes: bool,
+    dry_run: bool = False,
+) -> int:
+    """Run `--append-only`, and return the exit status."""
+    from sturdis.health.doctor import run
+
+    with Change(output, "append-only", "--append-only", yes=yes, dry_run=dry_run) as change:
+        try:
+            result = run.switch_on(
+                request,
+                spec,
+                agree=change.confirm,
+                done=change.on_step_done,
+                reached=change.on_connected,
+            )
+        except run.PlanOnly:
+            return change.report_dry_run()
+    if output.json:
+        output.print_json(
+            {
+                "target": result.facts.target,
+                "origin": change.origin,
+                "changed": result.seconds > 0,
+                "file": result.facts.place,
+                "kept": [str(path) for path in result.kept],
+                "seconds": round(result.seconds, 3),
+                "nodes": [
+                    {
+                        "target": node.facts.target,
+                        "changed": node.seconds > 0,
+                        "file": node.facts.place,
+                    }
+                    for node in result.nodes
+                ],
+            }
+        )
+        return OK
+    text = screen.lines(*map(_switched_on_text, result.nodes or (result,)))
+    restart_hint = "To see how to keep the append-only file enabled after a restart, run:"
+    output.text(
+        screen.sections(
+            text, screen.suggestion(restart_hint, result.next) if result.seconds else ""
+        )
+    )
+    return OK
+
+
+def _switched_on_text(node: "SwitchedOn") -> str:
+    target = node.facts.target
+    if not node.seconds:
+        return screen.headline(
+            f"Nothing to change: the append-only file is already enabled on {target}"
+        )
+    return screen.lines(
+        screen.headline(f"Enabled the append-only file on {target}", "green"),
+        screen.paragraph(f"All data was written to {node.facts.place} in {node.seconds:.1f}s."),
+    )
+
+
+def heal(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    *,
+    yes: bool,
+    dry_run: bool = False,
+) -> int:
+    """Run `--heal`, and return the exit status."""
+    from sturdis.health.doctor import run
+
+    with Change(output, "heal", "--heal", yes=yes, dry_run=dry_run) as change:
+        try:
+            result = run.heal(
+                request,
+                spec,
+                agree=change.confirm,
+                reached=change.on_connected,
+                done=change.on_step_done,
+            )
+        except run.PlanOnly:
+            return change.report_dry_run()
+    if output.json:
+        output.print_json(
+            {
+                "target": result.target,
+                "origin": change.origin,
+                "changed": bool(result.steps),
+                "steps": list(result.steps),
+                "seconds": round(result.seconds, 3),
+                "nodes": [
+                    {"target": node.target, "changed": bool(node.steps)} for node in result.nodes
+                ],
+            }
+        )
+        return OK
+    output.text(screen.lines(*map(_healed_text, result.nodes or (result,))))
+    return OK
+
+
+def _healed_text(node: "Healed") -> str:
+    if not node.steps:
+        return screen.headline(f"Nothing to repair: {node.target} accepts writes")
+    return screen.lines(
+        screen.headline(f"Repaired the append-only file of {node.target}", "green"),
+        screen.paragraph(f"The server accepts writes. The repair took {node.seconds:.1f}s."),
+    )
+
+
+def free_memory(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    *,
+    yes: bool,
+    dry_run: bool = False,
+) -> int:
+    """Run `--free-memory`, and return the exit status."""
+    from sturdis.health.doctor import run
+
+    with Change(output, "clean", "--free-memory", yes=yes, dry_run=dry_run) as change:
+        try:
+            result = run.free_memory(
+                request, spec, agree=change.confirm, reached=change.on_connected,
+                searching=change.on_scan_progress, deleted=change.on_deleted,
+            )  # fmt: skip
+        except run.PlanOnly:
+            return change.report_dry_run()
+    if output.json:
+        output.print_json(
+            _freed_values(result)
+            | {
+                "origin": change.origin,
+                "coverage": result.coverage.to_dict(),
+                "nodes": [_freed_values(node) for node in result.nodes],
+            }
+        )
+    else:
+        text = screen.lines(*map(_freed_text, result.nodes or (result,)))
+        retention = (
+            "To keep memory from filling up again, set `removeOnComplete: { count: N }` on your "
+            "workers."
+        )
+        output.text(
+            screen.sections(
+                text, screen.paragraph(retention) if result.jobs or result.events else ""
+            )
+        )
+        if not result.coverage.is_complete:
+            output.warning(f"some queues may have been missed: {result.coverage}")
+    return (
+        OK
+        if all(node.after.is_below_target for node in result.nodes or (result,))
+        else CHECK_FAILED
+    )
+
+
+def _freed_values(result: "Freed") -> dict[str, object]:
+    return {
+        "target": result.target,
+        "jobs": result.jobs,
+        "events": result.events,
+        "used": result.after.used,
+        "maxmemory": result.after.limit,
+    }
+
+
+def _freed_text(result: "Freed") -> str:
+    title, color = f"Nothing can be deleted safely from {result.target}", "yellow"
+    usage = f"Memory usage is {result.before}."
+    if result.jobs or result.events:
+        deleted = f"{counted(result.jobs, 'completed job')} and {counted(result.events, 'event')}"
+        title = f"Deleted {deleted} from {result.target}"
+        color = "green" if result.after.is_below_target else "yellow"
+        usage = (
+            f"Memory usage is now {result.after}. Before, it was {human_bytes(result.before.used)}."
+        )
+    elif result.before.is_below_target:
+        title, color = f"Nothing to delete: the memory of {result.target} is not full", "bold"
+    return screen.lines(screen.headline(title, color), screen.paragraph(usage))

@@ -1,0 +1,393 @@
+"""Export all queues, and store the export only if it is complete.
+
+A record is an export's metadata, and the change log holds job changes between two exports. Jobs
+deleted since the previous export are also stored, grouped by cause.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from msgspec.structs import asdict, replace
+
+from sturdis.access.bullmq import discovery, restore_file, scripts
+from sturdis.access.bullmq.export_file import ExportFile
+from sturdis.access.bullmq.export_format import Source
+from sturdis.access.connect.connected_server import Reached
+from sturdis.access.local import clock
+from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.redis import client, keyspace
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import changes, live, losses, retention, storage
+from sturdis.data.archive.exports.changes import Baseline, Changes, Sighting
+from sturdis.data.archive.exports.journal.recorder import Recorder
+from sturdis.data.archive.exports.ledger import bulk_deletions
+from sturdis.data.archive.exports.ledger.recording import Findings, LaterState
+from sturdis.data.archive.exports.live import Paired, Pulse
+from sturdis.data.archive.exports.records import Listing, Loss, MissedEvents, Record
+from sturdis.data.archive.layout import EXPORTS_MARKER
+from sturdis.data.archive.pairing import Pairing
+from sturdis.data.archive.stores import encryption, key_periods
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.primary import lost_master
+from sturdis.errors import ArchiveError, OutputError, TargetError, suppress_codes
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.facts import Unseen
+from sturdis.queues import export_run
+from sturdis.queues.export_jobs import Tally
+from sturdis.text import units
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
+
+ATTEMPTS = 3
+"""An export starts again if a queue is deleted while it is read."""
+
+MAX_ACCIDENTS = 10
+"""The maximum number of bulk deletions per export. Each reserves 1 ms for its name."""
+
+MISSED_KEPT = 20
+
+CHUNK = 1 << 20
+
+Checkpoint = Callable[[], None]
+"""A callback invoked between the steps of a long operation. It raises to cancel."""
+
+
+def take(
+    server: Reached,
+    store: Store,
+    every_ms: int | Callable[[], int],
+    checkpoint: Checkpoint = lambda: None,
+    *,
+    adopt: bool = False,
+    previous: Record | None = None,
+    baseline: Baseline | None = None,
+    journal: Recorder | None = None,
+) -> Record:
+    """Export all queues, store any jobs lost since the last export, and return the record.
+
+    With `previous`, the record that the last call returned, a large store need not be listed.
+    With the `baseline` of the last call, only changed jobs are read. A `journal` is started,
+    and `every_ms` may be a function that depends on what it finds.
+
+    Raises:
+        ArchiveError: `archive.not_ours`, unless `adopt` is set; as for `storage.require_usable`.
+        TargetError: Not all queues could be read.
+        OutputError: `output.file`.
+    """
+    listing, previous = _last_export(store, previous)
+    base, previous_ms = baseline or Baseline(0), previous.time_ms if previous else 0
+    with temporary_folder("export") as folder:
+        path = folder / "export.jsonl"
+        with server.link() as conn, scripts.allowed(conn, f"{server.name} cannot be exported"):
+            with Masters(conn) as masters:
+                sources, count = live.sources(server, masters), masters.count
+                counters = live.counters(masters)
+                paired = _pair(
+                    store, previous, server, masters=masters, run_ids=counters.run_ids, adopt=adopt
+                )
+                started_ms = _begin(store, listing, previous, base=base, journal=journal)
+                known_losses = _with_returns(
+                    store, listing, previous, paired=paired, checkpoint=checkpoint
+                )
+            base.has_evictions = bool(previous and counters.evictions_since(previous.counters))
+            full_ms = base.start_export(started_ms, counters.run_ids)
+            observations, commands = _export(
+                conn, server.name, path, baseline=base, checkpoint=checkpoint
+            )
+            states = {
+                observation.state.name: observation.state for observation in observations.values()
+            }
+            later = LaterState(
+                time_ms=started_ms,
+                end_ms=max(started_ms, clock.now_ms()),
+                queues=states,
+                counters=counters,
+                previous_ms=previous_ms,
+            )
+            findings = _compare(
+                store, previous, later, path=path, paired=paired, journal=journal, check=checkpoint
+            )
+        size, sha256 = storage.upload(store, started_ms, _chunks(path, checkpoint))
+        base.update(path, observations)
+    every_ms = every_ms() if callable(every_ms) else every_ms
+    record = Record(
+        time_ms=started_ms, took_ms=max(0, clock.now_ms() - started_ms), every_ms=every_ms, sources=sources,
+        masters=count, size=size, sha256=sha256, queues=tuple(states.values()), losses=known_losses,
+        full_ms=full_ms, full_every_ms=base.full_every_ms, commands=commands + conn.sent,
+        journal_ms=journal.window_ms if journal else 0, **asdict(counters),
+    )  # fmt: skip
+    storage.complete(store, record := _with_history(record, previous, findings, listing))
+    return record
+
+
+def _with_history(
+    record: Record, previous: Record | None, findings: Findings, listing: Listing
+) -> Record:
+    """Add the previous record's losses and gaps to a record, and the new findings."""
+    if previous is None:
+        return replace(record, compared_since_ms=record.time_ms)
+    record = replace(record, losses=findings.reconcile_losses(previous.losses, record.losses))
+    return replace(
+        record,
+        losses=retention.recorded(record, listing, findings.losses),
+        missed=(*previous.missed, *findings.missed)[-MISSED_KEPT:],
+        compared_since_ms=previous.compared_since_ms or previous.time_ms,
+    )
+
+
+def _begin(
+    store: Store,
+    listing: Listing,
+    previous: Record | None,
+    base: Baseline,
+    journal: Recorder | None,
+) -> int:
+    """Choose a new export's time. Journal segments after that time belong to it."""
+    # The newest export must still sort last if the clock is set back.
+    after_ms = max(clock.now_ms(), max(listing.times, default=0) + MAX_ACCIDENTS)
+    if EXPORTS_MARKER not in listing.sizes:
+        storage.mark(store)
+    encryption.adopt_keys(store, EXPORTS_MARKER, after_ms)
+    if journal is None:
+        return after_ms
+    uploader = journal.start(previous, after_ms)
+    base.published = journal.read_bull_changes(previous.time_ms if previous else after_ms)
+    return uploader.next_timestamp(after_ms)
+
+
+def _compare(
+    store: Store,
+    previous: Record | None,
+    later: LaterState,
+    path: Path,
+    paired: Paired,
+    *,
+    journal: Recorder | None,
+    check: Checkpoint,
+) -> Findings:
+    """Record the bulk deletions between the previous export and the export at `path`."""
+    if journal:
+        journal.load_job_relations(path, later.time_ms)
+    if previous is None:
+        return Findings()
+    followed = (journal and journal.sync()) or ()
+    cached = journal.uploader.store if journal and journal.uploader else store
+    with Masters(paired.masters.entry) as masters:  # slots may have moved during the export
+        # A flush during the export must count for this comparison, and for the next.
+        now = replace(later, counters=live.counters(masters))
+        paired = replace(paired, masters=masters)
+        if paired.pairing.is_source:  # jobs of databases that are no longer exported are not lost
+            now = replace(now, only_db=paired.pairing.into_db)
+
+        def compare(base: Record) -> Findings:
+            lines = (line for _offset, line in restore_file.lines(path))
+            return bulk_deletions.until_export(
+                store=cached,
+                base=base,
+                later=now,
+                lines=lines,
+                server=paired,
+                into=store,
+                followed=followed,
+                checkpoint=check,
+            )
+
+        with suppress_codes(*key_periods.UNREADABLE):
+            return bulk_deletions.since_intact_export(store, previous, compare)
+        return Findings(missed=[MissedEvents(previous.time_ms, later.end_ms, "damaged")])
+
+
+def _last_export(store: Store, previous: Record | None) -> tuple[Listing, Record | None]:
+    if previous and (listing := storage.listing_for(store, previous)):
+        return listing, previous
+    listing = storage.require_usable(store)
+    return listing, next(storage.newest_first(store, listing.times), None)
+
+
+def _with_returns(
+    store: Store, listing: Listing, previous: Record | None, paired: Paired, checkpoint: Checkpoint
+) -> tuple[Loss, ...]:
+    """Return the previous record's losses, with `back` set to the queues restored by now.
+
+    This runs before the export, so that a loss is closed only once an export has its jobs again.
+    """
+    return (
+        losses.with_returns(store, listing, newest=previous, server=paired, checkpoint=checkpoint)
+        if previous
+        else ()
+    )
+
+
+def _pair(
+    store: Store,
+    previous: Record | None,
+    server: Reached,
+    masters: Masters,
+    run_ids: Sequence[str],
+    *,
+    adopt: bool,
+) -> Paired:
+    """Pair the store with the server. Without `adopt`, refuse another server or database."""
+    if previous is None:
+        return Paired(masters, Pairing(is_source=True, from_db=None, into_db=None))
+    paired = live.pair_with(masters, server.sentinels, previous, known_run_ids=run_ids)
+    is_same = paired.pairing.is_source and previous.server.db == server.address.explicit_db
+    if not (is_same or adopt):
+        sources = live.sources(server, masters)
+        raise ArchiveError(
+            "archive.not_ours",
+            f"the backup at {store} belongs to another server or database",
+            why=f"the last export came from {units.listed(previous.sources, 3)}, but the server "
+            f"you are backing up now is {sources[0]}",
+            do="use an empty directory or bucket prefix. If this server has replaced the old "
+            "one, add --adopt",
+        )
+    return paired
+
+
+def _export(
+    conn: Link, name: str, path: Path, baseline: Baseline, checkpoint: Checkpoint
+) -> tuple[dict[Queue, Sighting], int]:
+    """Write the export, and return its queues and the command count for other masters."""
+    commands = 0
+    for attempts_left in reversed(range(ATTEMPTS)):
+        logger.debug("export, attempt %d of %d", ATTEMPTS - attempts_left, ATTEMPTS)
+        path.unlink(missing_ok=True)
+        with Masters(conn) as masters:
+            _require_current(conn)
+            queue_changes = _find_changes(masters, baseline)
+            live.require_complete([*live.moving(masters, [*queue_changes.now])])
+            try:
+                with ExportFile(path, Source(name, conn.db)) as file:
+                    export_counts, copied = _write(
+                        masters, queue_changes, baseline, file=file, checkpoint=checkpoint
+                    )
+                    file.finish()
+            except OutputError as error:
+                raise storage.no_room(error.why) from error
+            live.require_complete([*live.moving(masters, [*queue_changes.now])])
+            after = _exported(masters, queue_changes.now, export_counts, copied)
+            deleted = {*queue_changes.now} - {*after}
+            if deleted and not attempts_left:  # some applications delete queues all the time
+                deleted &= {*live.survey(masters)}
+            commands += sum(
+                master_link.sent
+                for master_link in masters.links.values()
+                if master_link is not conn
+            )
+        if not deleted:
+            return after, commands
+    raise TargetError(
+        "target.refused",
+        f"the queues of {name} changed during each of {ATTEMPTS} attempts to export them",
+        why=f"{min(map(str, deleted))} was deleted or created during the export",
+        do="run the command again",
+    )
+
+
+def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
+    """Find all queues, and read the state of those that changed since the baseline."""
+    live.require_complete([*masters.failures.values()])
+
+    def pulse(queue: Queue, earlier: Pulse | None = None) -> Pulse:
+        with keyspace.selected(conn := masters.get_connection(queue), queue.db):
+            return live.pulse(conn, queue, earlier)
+
+    before = baseline.queues
+    pulses = {queue: pulse(queue, observation.pulse) for queue, observation in before.items()}
+    tracked_queues = {
+        queue: observation
+        for queue, observation in before.items()
+        if observation.pulse.last_event or queue in baseline.published
+    }
+    now = {
+        queue: replace(
+            observation, state=replace(observation.state, before=observation.state.progress)
+        )
+        for queue, observation in tracked_queues.items()
+        if observation.pulse.is_idle_until(pulses[queue])
+        and not baseline.has_evictions
+        and not baseline.published.get(queue)
+        and observation.state.master == masters.get_master_name(queue)
+    }
+    idle = {*now}
+    snapshots, coverage = (
+        discovery.find_again(masters, before, idle) if before else discovery.find(masters)
+    )
+    live.require_complete(coverage.gaps)
+    states = live.states_of(masters, snapshots)
+    for snapshot in snapshots:
+        fingerprint = pulses.get(snapshot.queue) or pulse(snapshot.queue)
+        now[snapshot.queue] = Sighting(
+            states[snapshot.queue], fingerprint, export_run.major_of(snapshot)
+        )
+    published = baseline.published
+    if any(_was_deleted(observation, now.get(queue)) for queue, observation in before.items()):
+        # After a flush, new jobs of Bull soon have the ids, states and counter of the old ones.
+        stale = published.keys() - idle
+        published = {queue: jobs for queue, jobs in published.items() if queue in idle}
+        tracked_queues = {queue: tracked_queues[queue] for queue in tracked_queues.keys() - stale}
+    sorted_queues = sorted(now, key=lambda queue: (queue.db or 0, queue.prefix, queue.name))
+    return Changes({queue: now[queue] for queue in sorted_queues}, tracked_queues, idle, published)
+
+
+def _was_deleted(before: Sighting, now: Sighting | None) -> bool:
+    return now is None or retention.was_deleted(before.state.progress, now.state.progress)
+
+
+def _write(
+    masters: Masters,
+    queue_changes: Changes,
+    baseline: Baseline,
+    file: ExportFile,
+    checkpoint: Checkpoint,
+) -> tuple[Tally, Collection[Queue]]:
+    """Write the queues. Return the counts written, and the queues copied without a read."""
+    if baseline.file is not None:
+        return changes.write(
+            masters, changes=queue_changes, previous=baseline.file, file=file, checkpoint=checkpoint
+        )
+    majors = {queue: observation.major for queue, observation in queue_changes.now.items()}
+    return export_run.write_queues(masters, majors, file, lambda _jobs: checkpoint()), ()
+
+
+def _require_current(conn: Link) -> None:
+    info = client.info(conn, "replication")
+    if not isinstance(info, Unseen) and (cause := lost_master(info)):
+        raise TargetError(
+            "target.replica",
+            "the export would contain stale data",
+            why=cause,
+            do="pass the address of the master",
+        )
+
+
+def _exported(
+    masters: Masters,
+    before: Mapping[Queue, Sighting],
+    export_counts: Tally,
+    copied: Collection[Queue],
+) -> dict[Queue, Sighting]:
+    """Return the queues with their counts in the file, without those deleted during the export."""
+    counts: dict[Queue, dict[str, int]] = {}
+    for (queue, state), number in export_counts.jobs.items():
+        counts.setdefault(queue, {})[state] = number
+    observations = {}
+    for queue, observation in before.items():
+        now = observation.state.progress
+        if queue not in copied:
+            with keyspace.selected(conn := masters.get_connection(queue), queue.db):
+                now = live.progress(conn, queue)
+        if not retention.was_deleted(observation.state.progress, now):
+            exported = replace(observation.state, counts=counts.get(queue, {}), progress=now)
+            observations[queue] = replace(observation, state=exported)
+    return observations
+
+
+def _chunks(path: Path, checkpoint: Checkpoint) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        while chunk := file.read(CHUNK):
+            checkpoint()
+            yield chunk

@@ -1,0 +1,262 @@
+"""Look up a chain's bulk deletions in the index written by the backup process.
+
+The index only saves reading the stream. Whatever it does not cover, such as the chains of earlier
+releases, is read from the segments: docs/decisions/archive.md#the-index-of-accidents.
+
+A chain is a snapshot and the replication stream after it. The index holds traces: summaries of the
+writes that delete jobs, or that pause or resume a queue.
+"""
+
+import sqlite3
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.data.archive import layout, segments
+from sturdis.data.archive.layout import Chain, Segment
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.loss import deletions
+from sturdis.data.archive.stream.loss.deletions import Deletion, Detector, Trace
+from sturdis.data.archive.stream.loss.job_inventory import Census
+from sturdis.data.archive.stream.loss.replay import Replay, snapshot_before
+from sturdis.data.archive.stream.loss.state_keys import StateKeys
+from sturdis.data.archive.stream.parsing import has_flush, units
+from sturdis.errors import suppress_codes
+from sturdis.model import formats
+
+ANY_PREFIX = b""
+
+Read = Callable[[Chain], Iterable[Segment]]
+"""A function that yields a chain's segments. The chain it gets lists only the needed objects."""
+
+
+class Part(Struct, kw_only=True):
+    """The index of a chain from one offset to another."""
+
+    format: int = formats.FIRST
+    start: int
+    end: int
+    traces: list[Trace] = []
+    bases: list[tuple[bytes, int]] = []
+    """Queues whose prefix is not `bull`, each with the offset at which it was first seen."""
+    prefixes: list[bytes] = []
+    """The prefixes of deleted keys that belonged to no known queue, or `ANY_PREFIX`."""
+
+    def get_coverage_start(self, bases: Collection[bytes]) -> int:
+        """Return the offset from which this part covers all deletions in these queues."""
+        since = dict(self.bases)
+        uncertain_bases = (
+            base
+            for base in bases
+            if not deletions.is_usual(base)
+            and not {ANY_PREFIX, base.partition(b":")[0]}.isdisjoint(self.prefixes)
+        )
+        return max((self.start, *(since.get(base, self.end) for base in uncertain_bases)))
+
+
+def save(store: Store, chain: str, part: Part) -> None:
+    """Store a part, in place of its earlier version.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    content = segments.SnapshotUpload((formats.encode(part),))
+    store.upload(layout.index_name(chain, part.start), content)
+
+
+def load(store: Store, name: str) -> Part | None:
+    """Load a part of the index; None if it is damaged or of a newer format.
+
+    Raises:
+        ArchiveError: `archive.store`; `archive.key`.
+    """
+    with suppress(ValueError), suppress_codes("archive.damaged"):
+        part = formats.decode(b"".join(segments.decompress(name, store.read(name))), Part)
+        return part if part.format == formats.FIRST else None
+    return None
+
+
+def names(store: Store) -> dict[str, list[str]]:
+    """Return the objects of the index by chain, in the order of their offsets."""
+    by_chain: dict[str, list[str]] = {}
+    for name, _size in store.objects(layout.ACCIDENTS):
+        if parsed := layout.parse_index(name):
+            by_chain.setdefault(parsed[0], []).append(name)
+    return by_chain
+
+
+def between(chain: Chain, start: int, end: int | None = None) -> Chain:
+    """Return a chain with only the objects that hold the stream from one offset up to another."""
+    stored = chain.segments
+    first = max(0, sum(entry.place.offset <= start for entry in stored) - 1)
+    covering = (entry for entry in stored[first:] if end is None or entry.place.offset < end)
+    return replace(chain, segments=tuple(covering))
+
+
+def scan(
+    found: Iterable[Segment], detector: Detector, *, flushes_only: bool = False
+) -> Iterator[Trace]:
+    """Yield the deletions and pauses in segments, skipping segments that cannot have any."""
+    may_have_trace = has_flush if flushes_only else detector.may_have_trace
+    stream = (unit for segment in found if may_have_trace(segment.body) for unit in units(segment))
+    return deletions.traces(stream, detector)
+
+
+class Index:
+    """The index of an archive. Every method raises `ArchiveError` if the store fails."""
+
+    def __init__(self, store: Store) -> None:
+        self._store, self._names = store, names(store)
+
+    def _load_parts(self, chain: Chain) -> Iterator[Part]:
+        return filter(None, (load(self._store, name) for name in self._names.get(chain.name, ())))
+
+    def iter_traces(
+        self, chain: Chain, read: Read, bases: Collection[bytes] = (), *, flushes_only: bool = False
+    ) -> Iterator[Trace]:
+        """Yield a chain's traces in order: flushes, and changes to the queues `bases` (or all).
+
+        If single jobs were removed several times in a row, the index may have only the first.
+        """
+        if not chain.segments:
+            return
+        detector, cursor, end = (
+            Detector(bases),
+            chain.segments[0].place.offset,
+            self._read_end_offset(chain),
+        )
+
+        def scan_range(start: int, stop: int | None) -> Iterator[Trace]:
+            unindexed = (
+                segment for segment in read(between(chain, start, stop)) if segment.head.end > start
+            )
+            segment_traces = scan(unindexed, detector, flushes_only=flushes_only)
+            return (
+                trace
+                for trace in segment_traces
+                if start <= trace.offset and (not stop or trace.offset < stop)
+            )
+
+        for part in self._load_parts(chain):
+            start = max(cursor, part.get_coverage_start(() if flushes_only else bases))
+            stop = min(part.end, end)
+            if start < stop:
+                yield from scan_range(cursor, start) if cursor < start else ()
+                detector.register_queues(base for base, _since in part.bases)
+                yield from (
+                    trace.filter_queues(bases)
+                    for trace in part.traces
+                    if start <= trace.offset < stop
+                )
+                cursor = stop
+        yield from scan_range(cursor, None)
+
+    def _read_end_offset(self, chain: Chain) -> int:
+        """Return the end offset of the stored stream. After damage, the index may go further."""
+        with suppress_codes("archive.damaged"):
+            return segments.end_place(self._store, chain).offset
+        return chain.last.offset
+
+    def add_job_counts(
+        self, chain: Chain, traces: Iterable[Trace], kinds: Collection[str]
+    ) -> Iterator[Trace]:
+        """Yield traces with the number of jobs in their deleted states and databases.
+
+        If the archiver has not counted a deletion of `kinds`, it is counted now by a replay.
+        """
+        indexed: dict[tuple[object, ...], Deletion] | None = None
+        counter = Counter(self._store, chain)
+        try:
+            for trace in traces:
+                counted = []
+                for deletion in trace.deletions:
+                    if deletion.listed is None and indexed is None:
+                        indexed = self._load_indexed_deletions(chain)
+                    best = deletion
+                    if deletion.listed is None and indexed:
+                        best = indexed.get((trace.offset, deletion.db, deletion.base), deletion)
+                    needs_count = best.listed is None and deletion.kind in kinds
+                    counted.append(counter.count(trace.offset, deletion) if needs_count else best)
+                yield replace(trace, deletions=tuple(counted))
+        finally:
+            counter.close()
+
+    def _load_indexed_deletions(self, chain: Chain) -> dict[tuple[object, ...], Deletion]:
+        """Return the deletions in a chain's index, by offset, database and queue."""
+        by_key: dict[tuple[object, ...], Deletion] = {}
+        for part in self._load_parts(chain):
+            for trace in part.traces:
+                for deletion in trace.deletions:
+                    by_key[trace.offset, deletion.db, deletion.base] = deletion
+        return by_key
+
+
+class Counter:
+    """Counts the jobs in a deleted list or database, by replaying the chain up to it.
+
+    Args:
+        store: The archive's store.
+        chain: The chain of the deletions, which must come in order.
+        checkpoint: Called between two steps; raises to cancel.
+    """
+
+    def __init__(
+        self, store: Store, chain: Chain, checkpoint: Callable[[], None] = lambda: None
+    ) -> None:
+        self._store, self._chain, self._checkpoint = store, chain, checkpoint
+        self._states: Replay[StateKeys] | None = None
+        self._inventory: Replay[Census] | None = None
+
+    def close(self) -> None:
+        """Release the models that the replay has built, and their temporary database."""
+        if self._inventory is not None:
+            self._inventory.model.close()
+        self._states = self._inventory = None
+
+    def count(self, offset: int, deletion: Deletion) -> Deletion:
+        """Return the deletion with `listed` set, or unchanged if the earlier data is unreadable.
+
+        Raises:
+            ArchiveError: `archive.store`; `archive.key`.
+        """
+        with suppress_codes("archive.damaged"), suppress(ValueError, IndexError, sqlite3.Error):
+            snapshot = snapshot_before(self._chain, offset)
+            if any(
+                replay and replay.place != snapshot for replay in (self._states, self._inventory)
+            ):
+                self.close()
+            count = self._count_in_states if deletion.base else self._count_in_databases
+            return replace(deletion, listed=count(offset, deletion))
+        self.close()
+        return deletion
+
+    def _count_in_states(self, offset: int, deletion: Deletion) -> int | None:
+        if self._states is None:
+            self._states = Replay(
+                store=self._store,
+                chain=self._chain,
+                offset=offset,
+                model=StateKeys(),
+                checkpoint=self._checkpoint,
+            )
+        before, db = self._states.advance(offset), deletion.db or 0
+        sizes = [before.count_jobs(db, deletion.base + b":" + state) for state in deletion.states]
+        return None if None in sizes else sum(filter(None, sizes))
+
+    def _count_in_databases(self, offset: int, deletion: Deletion) -> int:
+        if self._inventory is None:
+            self._inventory = Replay(
+                store=self._store,
+                chain=self._chain,
+                offset=offset,
+                model=Census(),
+                checkpoint=self._checkpoint,
+            )
+        before = self._inventory.advance(offset)
+        return sum(
+            sum(1 for _job in before.jobs(queue))
+            for queue in before.queues()
+            if deletion.db in (None, queue.db or 0) and (queue.db or 0) not in before.staging
+        )

@@ -1,0 +1,311 @@
+"""Manages the Kubernetes Services for clients and the old server during a migration."""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from sturdis.access.kubernetes import rbac
+from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.rbac import Right
+from sturdis.access.local import clock
+from sturdis.access.redis.client import Link
+from sturdis.data.migrate import preflight, services
+from sturdis.data.migrate.environment import Place
+from sturdis.data.migrate.forward import refuse_copying
+from sturdis.data.migrate.old_pod import OldServer, ref_of_pod
+from sturdis.data.migrate.plan import Goal
+from sturdis.data.migrate.server import CLIENT_NAME, MovingServer
+from sturdis.data.migrate.services import Former
+from sturdis.errors import AccessError, MigrateError
+from sturdis.model.manifests import POD, SERVICE, Ref, is_ready
+from sturdis.model.render import metadata, objects
+from sturdis.model.servers import REDIS_PORT
+from sturdis.model.spec import Spec
+from sturdis.text.units import listed
+
+AUTHORITY = "tls-ca-cert-file"
+"""The setting that a server needs in order to replicate from a master over TLS."""
+
+READY_SECONDS = 60.0
+"""Seconds to wait for a synced pod to become ready. Most Services route only to ready pods."""
+
+QUIET_SECONDS = 1.5
+"""How long to wait for clients to reconnect. BullMQ reconnects after one second."""
+
+CUT_SECONDS = 30.0
+"""Maximum seconds spent disconnecting clients that keep returning, while writes are paused."""
+
+LEARN_SECONDS = 1.2
+"""Seconds for a Service change to reach the nodes, and for them to accept the next one.
+
+kube-proxy syncs at most once a second (--iptables-min-sync-period).
+"""
+
+POLL_SECONDS = 0.1
+
+
+class ClusterPlace(Place):
+    """The servers and Services involved in a migration within Kubernetes.
+
+    Args:
+        cluster: The Kubernetes cluster.
+        spec: The target deployment's config.
+        found: The old server's pod and Services.
+        old: A connection to the old server.
+        new: A connection to the new server.
+        forwards: Whether to point the clients' Service at the new server.
+        pod: The pod of the deployment's master. Defaults to its first pod.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        spec: Spec,
+        found: OldServer,
+        old: MovingServer,
+        new: MovingServer,
+        *,
+        forwards: bool,
+        pod: Ref | None = None,
+    ) -> None:
+        self._cluster = cluster
+        self._old_pod = found
+        super().__init__(old, new)
+        self._pods = {old: ref_of_pod(found.pod), new: pod or objects.place(spec).pod}
+        self.commands = cluster.commands
+        self.pod = str(self._pods[old])
+        self.origins = "the command line", "the config file"
+        original_routing, port = found.before, old.usual.port
+        labels = self._get_master_selector(spec, forwards=forwards)
+        self._closed_route = services.led_to(original_routing, labels, port, services.CLOSED)
+        target = "redis" if old.usual.tls is None else "redis-tls"
+        self._routes = {
+            old: original_routing,
+            new: services.led_to(original_routing, labels, port, target),
+        }
+        self._service, self._old_server_service = found.get_services()
+        is_redirected = (
+            self._old_server_service is not None
+            and services.change(self._service, original_routing) is not None
+        )
+        self.clients = self if forwards or is_redirected else None
+        if forwards:
+            refuse_copying(old, new)
+            services.refuse_unmovable(self._service, found.service, self._pods[new])
+            self._check_client_credentials(spec)
+            self._check_network_policy(spec)
+            other_services = services.others(
+                cluster.list(SERVICE, found.service.namespace), found.service, found.pod
+            )
+            self.warnings = tuple(services.warnings(self._service, found.service, other_services))
+
+    def _get_master_selector(self, spec: Spec, *, forwards: bool) -> Mapping[str, str]:
+        """Return the pod selector that routes clients to the deployment's master.
+
+        Raises:
+            MigrateError: `migrate.clients` if forwarding, and no Service points to the master.
+        """
+        if not metadata.is_replicated(spec):
+            return metadata.selector(spec)
+        service_spec = (self._cluster.get(Ref(SERVICE, spec.name, spec.namespace)) or {}).get(
+            "spec", {}
+        )
+        if forwards and all(port["port"] != REDIS_PORT for port in service_spec.get("ports", ())):
+            raise MigrateError(
+                "migrate.clients",
+                f"no Service points to the master of {spec.name}",
+                why="the deployment has no proxy, so clients must find the master through Sentinel",
+                do="run the command without --forward, and configure your clients with the "
+                "Sentinel addresses when it asks you to stop them",
+            )
+        return dict(service_spec.get("selector") or metadata.selector(spec))
+
+    def format_cli_command(self, server: MovingServer) -> str:
+        """Return a `kubectl exec` command that opens redis-cli on a server, bypassing Services."""
+        pod = self._pods[server]
+        args = ("exec", "-it", pod.name, "--", "redis-cli")
+        return self.commands.kubectl(*args, namespace=pod.namespace)
+
+    def _check_client_credentials(self, spec: Spec) -> None:
+        """Refuse to redirect clients to a server that would reject their credentials.
+
+        Raises:
+            MigrateError: `migrate.clients`.
+        """
+        login = replace(
+            self.new.address, username=self.old.usual.username, password=self.old.usual.password
+        )
+        try:
+            Link(login).close()
+        except AccessError as error:
+            change = "set access.open to true in the config file"
+            if login.password and spec.access.password_secret is None:
+                change = (
+                    "store the old server's password in a Secret, and set access.passwordSecret "
+                    "to its name in the config file"
+                )
+            elif login.password:
+                change = (
+                    f"add the old server's password to the Secret {spec.access.password_secret} "
+                    f"as {metadata.PREVIOUS_KEY}, so that both passwords are accepted"
+                )
+            raise MigrateError(
+                "migrate.clients",
+                f"{self.new} would reject the credentials that clients use for {self.old}",
+                why=error.why,
+                do=f"{change}. Then apply the change:\n"
+                f"  {self.commands.sturdis('apply')}\n"
+                "Or migrate without --forward, and give your clients the new address and "
+                "password",
+            ) from error
+
+    def _check_network_policy(self, spec: Spec) -> None:
+        """Refuse to redirect clients to a server whose NetworkPolicy would block them.
+
+        The policy must also admit the old server, which replicates from the new one in a rollback.
+        Clients that appear with their node's address, or run in other namespaces, are not checked.
+
+        Raises:
+            MigrateError: `migrate.clients`.
+        """
+        if not spec.access.network_policy:
+            return
+        clients = preflight.clients(self.old.list_clients(), CLIENT_NAME)
+        addresses = {client.address.rpartition(":")[0] for client in clients}
+        addresses.add(self._old_pod.pod["status"]["podIP"])
+        required_labels = metadata.client_label(spec).items()
+        blocked_pods = [
+            pod["metadata"]["name"]
+            for pod in self._cluster.list(POD, self._old_pod.service.namespace)
+            if (pod.get("status") or {}).get("podIP") in addresses
+            and not required_labels <= (pod["metadata"].get("labels") or {}).items()
+        ]
+        if blocked_pods:
+            (label,) = (f"{key}={value}" for key, value in required_labels)
+            raise MigrateError(
+                "migrate.clients",
+                f"the NetworkPolicy of {spec.name} would block {listed(blocked_pods, 5)}",
+                why=f"client pods need the label {label}. The old server's pod also needs it for "
+                "a rollback",
+                do="label the pods:\n"
+                f"  {self.commands.kubectl('label', 'pod', *blocked_pods, label)}\n"
+                "Also add the label to the pod template of every client, so that new pods "
+                "get it",
+            )
+
+    def is_settled(self, goal: Goal) -> bool:
+        """Return whether the Kubernetes Services are already in the desired state."""
+        service, old_server_service = self._old_pod.get_services()
+        if goal is not Goal.MOVE:
+            return old_server_service is None
+        return self.clients is None or services.change(service, self._routes[self.new]) is None
+
+    def changes(self, goal: Goal) -> Iterator[tuple[str, str]]:
+        """Yield each planned change in the cluster, as an action and a description."""
+        service, old_server_service = self._old_pod.service, self._old_pod.keeper
+        if goal is Goal.MOVE and self._old_server_service is None:
+            yield (
+                "create",
+                f"{old_server_service}, which will keep pointing to {self._pods[self.old]}",
+            )
+        if goal is Goal.MOVE and self.clients:
+            yield "change", f"{service} to point to {self._pods[self.new]}"
+        if goal is Goal.ABORT and self.clients:
+            yield "change", f"{service} to point to {self._pods[self.old]} again"
+        if goal is not Goal.MOVE:
+            yield "delete", f"{old_server_service}"
+
+    def refuse_unallowed(self, goal: Goal) -> None:
+        """Check that the user has the RBAC permissions for the planned changes.
+
+        Raises:
+            ClusterError: `cluster.forbidden`.
+        """
+        verbs = ["create", "patch"] if goal is Goal.MOVE else ["patch", "delete"]
+        permissions = [Right(verb, SERVICE, self._old_pod.service.namespace) for verb in verbs]
+        permissions += [Right("watch", POD, pod.namespace) for pod in self._pods.values()]
+        rbac.refuse_unallowed(
+            self._cluster.find_missing_permissions(dict.fromkeys(permissions)), self.commands
+        )
+
+    def begin(self, goal: Goal) -> None:
+        """Create a Service that keeps pointing at the old server, and set the CA for TLS."""
+        if goal is Goal.MOVE and self._old_server_service is None:
+            old_pod = self._old_pod
+            manifest = services.keeper(old_pod.service, old_pod.before, old_pod.pod, old_pod.port)
+            self._old_server_service = self._cluster.apply(manifest)
+        if self.old.usual.tls is not None:
+            self.new.configure({AUTHORITY: f"{metadata.TLS_FOLDER}/ca.crt"})
+
+    def end(self, goal: Goal) -> None:
+        """Delete the old server's Service after an abort or confirmation."""
+        if goal is not Goal.MOVE:
+            self._cluster.delete(self._old_pod.keeper)
+
+    def prepare(self, leader: MovingServer) -> None:
+        """Wait until the pod that clients will be sent to is ready.
+
+        Raises:
+            MigrateError: `migrate.clients`.
+        """
+        pod = self._pods[self.new if leader is self.old else self.old]
+        for manifest in self._cluster.watch(
+            POD, pod.namespace, name=pod.name, seconds=READY_SECONDS
+        ):
+            if is_ready(manifest):
+                return
+        raise MigrateError(
+            "migrate.clients",
+            f"{pod} has all the data but is not ready, so clients were not switched",
+            why="a Service does not send traffic to a pod that is not ready",
+            do="find out why the pod is not ready:\n  "
+            + self.commands.kubectl("describe", "pod", pod.name, namespace=pod.namespace),
+        )
+
+    def hold(self, _leader: MovingServer) -> None:
+        """Point the clients' Service at a closed port, so that reconnecting clients keep retrying.
+
+        Existing connections stay open, so clients are not stalled while the change propagates.
+        """
+        self._service, _old_server_service = self._old_pod.get_services()
+        self._apply_routing(self._closed_route)
+        clock.sleep(LEARN_SECONDS)
+
+    def send_to(self, server: MovingServer) -> None:
+        """Point the clients' Service at a server."""
+        self._apply_routing(self._routes[server])
+
+    def _apply_routing(self, routing: Former) -> None:
+        """Patch the clients' Service, relative to its last known state."""
+        change = services.change(self._service, routing)
+        if change is not None:
+            self._service = self._cluster.patch(self._old_pod.service, change)
+
+    def see_off(self, server: MovingServer) -> Sequence[str]:
+        """Make sure that the Service points away from `server`, and disconnect its clients."""
+        server.renew_pause()
+        self._service, _old_server_service = (
+            self._old_pod.get_services()
+        )  # others may have changed it meanwhile
+        self._apply_routing(self._routes[self.new if server is self.old else self.old])
+        return disconnect_until_gone(server)
+
+
+def disconnect_until_gone(server: MovingServer) -> Sequence[str]:
+    """Disconnect clients repeatedly, and return the addresses that keep reconnecting.
+
+    Clients return until their node has applied the change of the Service. Their writes stay paused
+    until then, because BullMQ does not resend a flow that was rejected with READONLY.
+    """
+    started_at = last_disconnect_at = time.monotonic()
+    while True:
+        server.renew_pause()
+        now = time.monotonic()
+        if clients := preflight.clients(server.list_clients(), CLIENT_NAME):
+            if now - started_at > CUT_SECONDS:
+                return [client.address for client in clients]
+            server.disconnect_clients()
+            last_disconnect_at = time.monotonic()
+        elif now - last_disconnect_at >= QUIET_SECONDS:
+            return ()
+        clock.sleep(POLL_SECONDS)

@@ -1,0 +1,137 @@
+"""Resolves `--to latest` or `--to before:KIND` to a data loss event for a queue restore.
+
+The event is either a bulk deletion in the replication stream or a restart that lost data. A chain
+is a snapshot plus the continuous stream after it.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.loss import loss_detection
+from sturdis.data.archive.stream.loss.deletions import BATCH_GAP_MS, Event
+from sturdis.data.restore import flushes, points, run
+from sturdis.data.restore.fetching import Tell
+from sturdis.data.restore.plan import AtOffset, BeforeAccident, BeforeFlush, Gap, Latest
+from sturdis.data.restore.queues.outcomes import Scope
+
+
+class Restart(Event):
+    """A pseudo-event for a restart that lost data, at a chain's end. It acts like a flush."""
+
+    @classmethod
+    def from_chain_end(cls, store: Store, chain: Chain) -> "Restart":
+        """Return the restart at the end of a chain that has a snapshot."""
+        chain_end = segments.end_of(store, chain)
+        assert chain_end is not None  # noqa: S101
+        # the time at which the gap begins
+        (last, end), time_ms = chain_end, segments.end_place(store, chain).time_ms
+        return cls(
+            kind="flushall",
+            db=None,
+            base=b"",
+            history=last.history,
+            offset=end.offset,
+            time_ms=time_ms,
+            end=end.offset,
+        )
+
+    def values(self) -> dict[str, object]:
+        """Return the JSON fields of the event."""
+        return super().values() | {"accident": "restart", "jobs": None}
+
+    def __str__(self) -> str:
+        return "a restart that lost data"
+
+
+def is_one_accident(first: Event, other: Event) -> bool:
+    """Return whether two events come from one operation that affected several queues."""
+    is_other_queue = (first.db, first.base) != (other.db, other.base)
+    is_near = abs(other.time_ms - first.time_ms) <= BATCH_GAP_MS
+    return first.kind == other.kind and is_other_queue and is_near
+
+
+class Chooser:
+    """Searches the backup for bulk deletions that may have affected the given queues.
+
+    Args:
+        address: The backup location.
+        scope: The queues to search for.
+        server: The binary for the temporary server.
+        tell: Called with progress updates.
+    """
+
+    def __init__(self, address: str, scope: Scope, server: str | None, tell: Tell) -> None:
+        self._store, self._scope, self._on_progress = open_store(address), scope, tell
+        self._restorable, _rest = encryption.searchable(self._store, segments.chains(self._store))
+        self._flush_check = run.flush_check(address, server, tell, scope.queues)
+        self._damaged: list[Gap] = []
+
+    def choose(self, wanted: Latest | BeforeFlush | BeforeAccident) -> tuple[Event, list[Event]]:
+        """Return the requested deletion, along with earlier matching flushes and restarts.
+
+        Raises:
+            SturdisError: As for `points.resolve`.
+        """
+        restarts = [] if isinstance(wanted, BeforeAccident) else [*self._iter_lossy_restarts()]
+        is_flush = isinstance(wanted, BeforeFlush)
+        if is_flush or (isinstance(wanted, Latest) and not self._scope.queues):
+            matches = sorted(
+                (*restarts, *self._search(BeforeFlush())), key=lambda event: event.time_ms
+            )
+            if matches:
+                index, skipped = flushes.choose(
+                    matches, self._has_deleted_jobs, self._iter_empty_flushes
+                )
+                if is_flush or self._has_deleted_jobs(matches[index]):
+                    return matches[index], [
+                        flush.event for flush in skipped if flush.deleted_jobs is None
+                    ]
+        criterion = BeforeAccident() if isinstance(wanted, Latest) else wanted
+        matches = [] if is_flush else self._deduplicate([*restarts, *self._search(criterion)])
+        if len(matches) > 1:
+            choices = [
+                points.Resolved(AtOffset(event.offset, event.history), event) for event in matches
+            ]
+            raise points.AmbiguousError(choices, " --only")
+        if not matches and isinstance(wanted, Latest) and self._restorable[1:]:
+            matches = [
+                Restart.from_chain_end(self._store, self._restorable[-2])
+            ]  # key counts miss a small loss
+        if not matches:
+            gaps = (*points.gaps_between(self._store, self._restorable), *self._damaged)
+            newest_first = sorted(gaps, key=lambda gap: -gap.since_ms)
+            raise points.none_fits(criterion, self._scope.queues, newest_first)
+        return matches[0], []
+
+    def _search(self, wanted: BeforeFlush | BeforeAccident) -> list[Event]:
+        queues = self._scope.queues
+        matches, self._damaged = points.search(
+            self._store,
+            whole=self._restorable,
+            wanted=wanted,
+            queues=queues,
+            tell=self._on_progress,
+        )
+        return [event for _chain, event in matches if self._scope.covers(event.db, event.base)]
+
+    @staticmethod
+    def _deduplicate(events: Sequence[Event]) -> list[Event]:
+        distinct: list[Event] = []
+        for event in sorted(events, key=lambda event: event.time_ms):
+            if not (distinct and is_one_accident(distinct[-1], event)):
+                distinct.append(event)
+        return distinct
+
+    def _iter_lossy_restarts(self) -> Iterator[Event]:
+        for chain in loss_detection.restarts_with_less(self._store, self._restorable):
+            yield Restart.from_chain_end(self._store, chain)
+
+    def _has_deleted_jobs(self, event: Event) -> bool:
+        return isinstance(event, Restart) or self._flush_check(event)
+
+    def _iter_empty_flushes(self) -> Iterator[flushes.Identity]:
+        return points.empty_flushes(self._store, self._restorable, self._on_progress)

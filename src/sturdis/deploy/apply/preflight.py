@@ -1,0 +1,396 @@
+"""Preflight checks that run before a deployment is applied."""
+
+from collections.abc import Iterator, Sequence
+
+from sturdis.access.kubernetes import owners
+from sturdis.access.kubernetes.pod_problems import is_restoring
+from sturdis.deploy.apply import config_suggestions, pod_compatibility, takeover, topology
+from sturdis.deploy.apply.facts import Facts, RunningServer
+from sturdis.errors import ClusterError, SturdisError
+from sturdis.model import spec as specs
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import (
+    NAMESPACE,
+    SERVICE,
+    STATEFUL_SET,
+    Manifest,
+    Ref,
+    class_of,
+    is_ready,
+)
+from sturdis.model.render import metadata, objects
+from sturdis.model.render.redis_conf import OWNERS, STURDIS
+from sturdis.model.spec import Spec
+from sturdis.text import units
+
+
+def _owned_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    """Yield an error if another controller owns the pod, which then cannot be adopted."""
+    pod = _pod_without_set(spec, facts)
+    if pod is not None and (owner := owners.controller(pod)):
+        yield ClusterError(
+            "cluster.foreign",
+            f"pod/{metadata.pod_name(spec)} already exists and belongs to {owner}",
+            why="the StatefulSet needs to create a pod with the same name",
+            do=f"delete {owner} first, or use another name in sturdis.yaml",
+        )
+
+
+def _pod_without_set(spec: Spec, facts: Facts) -> Manifest | None:
+    """Return the server's pod if it exists without its StatefulSet; otherwise None."""
+    return None if facts.stateful_set(spec) else facts.pod
+
+
+def _terminating_claim(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    if facts.claim is None or not facts.claim["metadata"].get("deletionTimestamp"):
+        return
+    read = ("tar", "-C", "/data", "-cf", "-", ".")
+    copy = facts.commands.kubectl("exec", metadata.pod_name(spec), "-c", "redis", "--", *read)
+    yield ClusterError(
+        "cluster.claim",
+        f"PVC {metadata.claim_name(spec)} will be deleted as soon as its pod stops",
+        why="the volume and its data would be deleted with it",
+        do=f"keep the pod running, and copy the data out of it:\n  {copy} > data.tar",
+    )
+
+
+def _awaited_archive(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    """Yield an error if the config removes a backup that a pod is waiting to restore from."""
+    live = facts.stateful_set(spec)
+    if live is None or facts.pod is None or not is_restoring(facts.pod):
+        return
+    pod, kubectl = facts.pod["metadata"]["name"], facts.commands.kubectl
+    if spec.archive.store is None:
+        yield ClusterError(
+            "cluster.claim",
+            f"pod/{pod} has an empty volume, and is waiting to restore it from the backup",
+            why="without archive.store in the config file, the server would start empty",
+            do="check what the pod is waiting for:\n"
+            f"  {kubectl('logs', pod, '-c', metadata.RESTORING)}\n"
+            "To start empty anyway, set archive.store to a new prefix",
+        )
+
+
+def refuse(spec: Spec, facts: Facts, *, adopt: bool) -> None:
+    """Raise an error if applying would fail, cause damage, or be reverted.
+
+    Args:
+        spec: The deployment.
+        facts: Its state in the cluster.
+        adopt: Whether objects that others made may be taken over.
+
+    Raises:
+        ClusterError: A preflight check failed.
+        DataError: `data.newer_server` if the new server could not read the data.
+    """
+    error = next(_objections(spec, facts, adopt=adopt), None)
+    if error is not None:
+        raise error
+
+
+def _objections(spec: Spec, facts: Facts, *, adopt: bool) -> Iterator[SturdisError]:
+    existing = {
+        ref: manifest for ref, manifest in facts.live.items() if manifest and ref.kind != NAMESPACE
+    }
+    yield from _terminating_namespace(spec, facts)
+    yield from _managed_in_git(spec, existing, facts)
+    yield from _managed_by_controller(existing, facts)
+    yield from _owned_pod(spec, facts)
+    yield from _terminating_claim(spec, facts)
+    yield from _awaited_archive(spec, facts)
+    yield from takeover.bare_pod(spec, facts)
+    yield from topology.foreign_objections(spec, facts)
+    yield from topology.objections(spec, facts)
+    if not adopt:
+        yield from _foreign(existing, facts)
+        yield from foreign_pod(spec, facts)
+    yield from to_new_pod(spec, facts)
+    yield from _page_without_password(spec, facts)
+    yield from _watch_without_urls(spec, facts)
+
+
+def to_new_pod(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
+    """Yield errors if the new pod would fail to start or to serve the existing data."""
+    for error in _to_new_pod(spec, facts):
+        yield config_suggestions.with_lines(error, spec, facts)
+
+
+def _to_new_pod(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
+    yield from takeover.foreign_services(spec, facts)
+    yield from takeover.takeover_objections(spec, facts)
+    yield from takeover.persistence_objections(spec, facts)
+    yield from _claim_mismatch(spec, facts)
+    yield from takeover.server_objections(spec, facts)
+    yield from _incomplete_secret(spec, facts)
+    yield from pod_compatibility.objections(spec, facts)
+
+
+def _terminating_namespace(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    if isinstance(facts.namespace, dict) and facts.namespace["metadata"].get("deletionTimestamp"):
+        wait = facts.commands.kubectl("wait", "--for=delete", f"namespace/{spec.namespace}")
+        yield ClusterError(
+            "cluster.refused",
+            f"namespace {spec.namespace} is being deleted",
+            why="no objects can be created in it until the deletion has finished",
+            do=f"wait for the deletion to finish, then try again:\n  {wait}",
+        )
+
+
+def _managed_in_git(
+    spec: Spec, existing: dict[Ref, Manifest], facts: Facts
+) -> Iterator[ClusterError]:
+    command = facts.commands.sturdis("render", "-o", "DIR")
+    advice = f"render the manifests, and commit them to that repository:\n  {command}"
+    is_unsafe = isinstance(facts.open_transaction, str) and facts.open_transaction
+    if topology.is_changed(spec, facts) or takeover.is_handwritten(spec, facts) or is_unsafe:
+        prepare = facts.commands.sturdis("apply", "--prepare")
+        advice = f"prepare the running servers:\n  {prepare}\nThen {advice}"
+    for ref, manifest in existing.items():
+        if gitops_tool := owners.git_keeper(manifest, facts.applications):
+            yield ClusterError(
+                "cluster.gitops",
+                f"{ref} is managed through GitOps",
+                why=f"any change that is not committed to Git would be reverted by {gitops_tool}",
+                do=advice,
+            )
+
+
+def _managed_by_controller(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
+    for ref, manifest in existing.items():
+        if owner := owners.controller(manifest):
+            detach_command = facts.commands.kubectl("delete", owner.lower(), "--cascade=orphan")
+            yield ClusterError(
+                "cluster.foreign",
+                f"{ref} belongs to {owner}",
+                why="its controller would revert the changes",
+                do="detach it from its owner:\n"
+                f"  {detach_command}\n"
+                "Then adopt it:\n"
+                f"  {facts.adopt_command}",
+            )
+
+
+def _foreign(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterError]:
+    foreign = [
+        (ref, manifest) for ref, manifest in existing.items() if not owners.is_ours(manifest)
+    ]
+    # The error message shows the first object, so prefer a StatefulSet or Service.
+    foreign.sort(key=lambda pair: pair[0].kind not in {STATEFUL_SET, SERVICE})
+    if foreign:
+        yield applied_by_others(
+            foreign[0][0],
+            why=", ".join(f"{ref} (managed by {_makers(manifest)})" for ref, manifest in foreign),
+            do="use another name or namespace in sturdis.yaml. Or review the changes and take "
+            "over the existing objects:\n"
+            f"  {facts.adopt_command}",
+        )
+
+
+def applied_by_others(ref: Ref, *, why: str, do: str) -> ClusterError:
+    """Build the error for an existing object that `sturdis apply` did not create."""
+    what = f"{ref} already exists, and was not created by `sturdis apply`"
+    return ClusterError("cluster.foreign", what, why=why, do=do)
+
+
+def _makers(manifest: Manifest) -> str:
+    if release := owners.helm_release(manifest):
+        return f"Helm, release {release}"
+    return ", ".join(owners.owners(manifest)) or "someone"
+
+
+def foreign_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    """Yield errors if a new StatefulSet could not adopt the existing pod."""
+    yield from _owned_pod(spec, facts)
+    pod = _pod_without_set(spec, facts)
+    labels = {} if pod is None else pod["metadata"].get("labels") or {}
+    if pod is not None and not metadata.selector(spec).items() <= labels.items():
+        yield ClusterError(
+            "cluster.foreign",
+            f"pod/{metadata.pod_name(spec)} already exists, and does not belong to a StatefulSet",
+            why="the StatefulSet needs to create a pod with the same name",
+            do=f"delete the pod first, or take it over:\n  {facts.adopt_command}",
+        )
+
+
+def _claim_mismatch(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    name, claim = metadata.claim_name(spec), facts.claim
+    if claim is None:
+        if spec.storage.existing_claim:
+            claims = facts.commands.kubectl("get", "pvc")
+            yield ClusterError(
+                "cluster.claim",
+                f"PVC {name} does not exist",
+                why="storage.existingClaim is set, so Sturdis does not create a PVC",
+                do="remove storage.existingClaim from sturdis.yaml, or set it to one of the "
+                "existing PVCs:\n"
+                f"  {claims}",
+            )
+        elif facts.storage_class is None:
+            classes = facts.commands.kubectl("get", "storageclass", namespace="")
+            yield ClusterError(
+                "cluster.storage_class",
+                f"StorageClass {spec.storage.storage_class} does not exist in this cluster",
+                why=f"PVC {name} would stay in the Pending state",
+                do="set storage.class in sturdis.yaml to one of the existing classes:\n"
+                f"  {classes}",
+            )
+        return
+    yield from wrong_storage_class(spec, claim)
+    requested = units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
+    if requested > specs.storage_size(spec):
+        yield claim_too_large(spec, requested)
+    elif requested < specs.storage_size(spec):
+        yield _claim_too_small(spec, facts, requested)
+
+
+def wrong_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
+    """Yield an error if the PVC's storage class differs from the configured one."""
+    actual, desired = class_of(claim), specs.storage_class(spec)
+    if desired and actual != desired:
+        yield ClusterError(
+            "cluster.claim",
+            f"PVC {metadata.claim_name(spec)} uses the storage class {actual or 'none'}",
+            why=f"the config file specifies {desired}, and the class of a PVC cannot be changed",
+            do=f"set storage.class: {actual or '…'} in sturdis.yaml, or move the data to a new "
+            "deployment",
+        )
+
+
+def claim_too_large(spec: Spec, has: int) -> ClusterError:
+    """Build the error for a PVC of `has` bytes that is larger than the configured size."""
+    return ClusterError(
+        "cluster.claim",
+        _sizes(spec, has),
+        why="a volume cannot shrink",
+        do=f"set storage.size: {units.canonical_bytes(has)} in sturdis.yaml",
+    )
+
+
+def _claim_too_small(spec: Spec, facts: Facts, requested: int) -> ClusterError:
+    live = facts.stateful_set(spec)
+    is_unmanaged = live is not None and not owners.is_ours(live)
+    grow = grow_claim_command(spec, facts) if is_unmanaged else facts.commands.sturdis("grow")
+    return ClusterError(
+        "cluster.claim",
+        _sizes(spec, requested),
+        why="a StatefulSet does not resize an existing PVC",
+        do=f"expand the volume first, then apply again:\n  {grow}",
+    )
+
+
+def _sizes(spec: Spec, requested: int) -> str:
+    desired = units.canonical_bytes(specs.storage_size(spec))
+    name = metadata.claim_name(spec)
+    return f"PVC {name} requests {units.canonical_bytes(requested)}, but storage.size is {desired}"
+
+
+def grow_claim_command(spec: Spec, facts: Facts) -> str:
+    """Return a kubectl command that resizes the PVCs when `sturdis grow` cannot be used."""
+    size = units.canonical_bytes(specs.storage_size(spec))
+    patch = f'{{"spec":{{"resources":{{"requests":{{"storage":"{size}"}}}}}}}}'
+    claims = [metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec)]
+    return facts.commands.kubectl("patch", "pvc", *claims, "--type=merge", "-p", patch)
+
+
+def _incomplete_secret(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    secret, keys = spec.access.password_secret, facts.secret_keys
+    if secret is None or isinstance(keys, Unseen):
+        return
+    missing = [key for key in OWNERS if key not in (keys or ())]
+    if missing:
+        create = _passwords_command(spec, facts, secret, missing, exists=keys is not None)
+        advice = f"generate random passwords:\n  {create}"
+        has_password = isinstance(facts.running, RunningServer) and facts.running.needs_password
+        if has_password and metadata.PASSWORD_KEY in missing:
+            advice = pod_compatibility.store_password_advice(facts, secret, exists=keys is not None)
+        elif facts.pod and metadata.PASSWORD_KEY in missing:
+            advice = f"if clients already use a password, store it in the key password. Otherwise, {advice}"
+        if recovery_command := _saved_secret_command(spec, facts):
+            advice = f"re-create the Secret from the running pod's passwords:\n  {recovery_command}"
+        yield ClusterError(
+            "cluster.secret",
+            _secret_problem(secret, keys, missing),
+            why="the server cannot start without its passwords, which are never in the config file",
+            do=advice,
+        )
+
+
+def _secret_problem(secret: str, keys: object, missing: Sequence[str]) -> str:
+    """Describe a Secret that is missing keys, or that does not exist if `keys` is None."""
+    if keys is None:
+        return f"Secret {secret} does not exist"
+    return f"Secret {secret} is missing the {'keys' if missing[1:] else 'key'} {', '.join(missing)}"
+
+
+def _page_without_password(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    secret, keys = spec.monitoring.board.password_secret, facts.page_secret_keys
+    if secret is None or isinstance(keys, Unseen) or metadata.PASSWORD_KEY in (keys or ()):
+        return
+    key = metadata.PASSWORD_KEY
+    yield ClusterError(
+        "cluster.secret",
+        _secret_problem(secret, keys, [key]),
+        why="bull-board (monitoring.board) cannot start without its password",
+        do="generate a random password:\n  "
+        + _passwords_command(spec, facts, secret, [key], exists=keys is not None),
+    )
+
+
+def _watch_without_urls(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
+    secret, keys = spec.monitoring.watch.secret, facts.watch_secret_keys
+    if secret is None or isinstance(keys, Unseen) or "STURDIS_NOTIFY" in (keys or ()):
+        return
+    kubectl = facts.commands.kubectl
+    create = kubectl("create", "secret", "generic", secret, "--from-env-file=watch.env")
+    if facts.namespace is None:
+        create = f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
+    yield ClusterError(
+        "cluster.secret",
+        _secret_problem(secret, keys, ["STURDIS_NOTIFY"]),
+        why="monitoring.watch would have nowhere to send alerts",
+        do="write STURDIS_NOTIFY=URL to a file named watch.env, then create the Secret:\n"
+        f"  {create}"
+        if keys is None
+        else f"add the key:\n  {kubectl('edit', 'secret', secret)}",
+    )
+
+
+def _saved_secret_command(spec: Spec, facts: Facts) -> str:
+    """Return the command that recreates a deleted Secret from the running pod's environment.
+
+    That keeps the passwords that clients use. The result is empty if no ready pod has them.
+    """
+    name = spec.access.password_secret or ""
+    if facts.pod is None or facts.secret_keys is not None or not is_ready(facts.pod):
+        return ""
+    variables = set()
+    for container in facts.pod["spec"]["containers"]:
+        for variable in container.get("env") or ():
+            variables.add(variable["name"])
+    if STURDIS.variable not in variables:
+        return ""
+    lines = "".join(f"{key}=%s\\n" for key in OWNERS)
+    values = " ".join(f'"${user.variable}"' for user in OWNERS.values())
+    kubectl, script = facts.commands.kubectl, f'printf "{lines}" {values}'
+    arguments = (facts.pod["metadata"]["name"], "-c", objects.CONTAINER, "--", "sh", "-c", script)
+    create = kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
+    return f"{kubectl('exec', *arguments)} | {create}"
+
+
+def _passwords_command(
+    spec: Spec, facts: Facts, name: str, keys: Sequence[str], *, exists: bool
+) -> str:
+    """Return a command that stores random passwords in a Secret without printing them.
+
+    Other keys are left unchanged, since clients may use them.
+    """
+    kubectl = facts.commands.kubectl
+    loop_header, password = f"for key in {' '.join(keys)}; do", "$(openssl rand -hex 32)"
+    if exists:
+        patch = kubectl("patch", "secret", name, "--patch-file", "/dev/stdin")
+        return f"{loop_header} echo \"stringData: {{$key: '{password}'}}\" | {patch}; done"
+    create = kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
+    create = f'{loop_header} echo "$key={password}"; done | {create}'
+    if facts.namespace is None:
+        return f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
+    return create

@@ -1,0 +1,189 @@
+"""Scaling options, their trade-offs, and the decision whether to scale."""
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from sturdis.health.advise import resource_headroom
+from sturdis.health.advise.resource_headroom import COMFORTABLE, Room
+from sturdis.health.advise.workload import Workload
+from sturdis.model.bullmq.coverage import WHOLE, Coverage
+from sturdis.text.invocation import sturdis
+
+
+class Move(Struct, frozen=True):
+    """An option for scaling a deployment."""
+
+    to: str
+    helps: frozenset[str]
+    """The resources whose headroom it raises."""
+    gain: str
+    jobs: str
+    """The risk of losing jobs with this option."""
+    work: str
+    """The effort that this option takes."""
+
+
+MOVES: Sequence[Move] = (
+    Move(
+        to="a larger server",
+        helps=frozenset({"memory", "disk", "connections"}),
+        gain="More memory, more disk space or a faster core. Additional cores barely help.",
+        jobs=(
+            f"None if you move the jobs with `{sturdis()} migrate`. A restart or a plan change may "
+            f"empty the server, so run `{sturdis()} queues export` first and `{sturdis()} queues "
+            "restore` afterward."
+        ),
+        work="Increase memory.limit and storage.size in sturdis.yaml.",
+    ),
+    Move(
+        to="several servers that split the queues",
+        helps=frozenset(
+            {"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}
+        ),
+        gain="Each server adds a core and holds only part of the data.",
+        jobs="None if you drain each queue before you move its workers and producers.",
+        work=(
+            "Add another connection to your application. All queues of a flow must stay on one "
+            "server."
+        ),
+    ),
+    Move(
+        to="Sentinel with two replicas",
+        helps=frozenset({"restart"}),
+        gain=(
+            "A replica takes over within seconds, without reloading the data. Throughput does not "
+            "increase."
+        ),
+        jobs=(
+            "A failover loses jobs that have not reached a replica yet, for example if replication "
+            "stalled before the failure."
+        ),
+        work=(
+            f"Set `topology: sentinel` in sturdis.yaml and run `{sturdis()} apply`. This deploys "
+            "three servers and three Sentinels. Clients keep the same address."
+        ),
+    ),
+    Move(
+        to="Valkey or Redis Cluster",
+        helps=frozenset(
+            {"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}
+        ),
+        gain="The same as several servers, but behind one address.",
+        jobs=(
+            "Each shard has the same risk as a Sentinel deployment. You must drain the queues to "
+            "migrate."
+        ),
+        work=(
+            "Run six servers, and add a hash tag such as {mails} to each queue name. All "
+            "queues of a "
+            "flow must share one tag."
+        ),
+    ),
+    Move(
+        to="Dragonfly",
+        helps=frozenset({"fork"}),
+        gain=(
+            "No pauses are caused by forking. On 2 cores, Dragonfly processed 0.6 to 1.4 times "
+            "as many jobs as Redis 7, not 25 times as many. It was not measured on more cores."
+        ),
+        jobs=(
+            "A crash loses all jobs added since the last snapshot. Snapshots are at least a minute "
+            "apart."
+        ),
+        work=(
+            f"Deploy it with its operator (`{sturdis()} render --as dragonfly`). Use a "
+            "single thread, "
+            "or add a hash tag to each queue name."
+        ),
+    ),
+)
+"""The options that `advise` suggests. See docs/move-or-scale.md#alternatives for data."""
+
+
+class Verdict(Struct, frozen=True):
+    """Whether the current server is enough, with the explanation."""
+
+    stay: bool | None
+    """True if the server is sufficient, False if it needs scaling, or None if unknown."""
+    text: str
+
+
+MORE_MASTERS = Move(
+    to="more masters",
+    helps=frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
+    gain=(
+        "Each master adds a core and holds only part of the data. A single queue always "
+        "stays on one "
+        "master."
+    ),
+    jobs="None, but a queue's scripts are rejected while its hash slot is moving.",
+    work="Add a node, and move the hash slots of busy queues to it.",
+)
+"""The option for scaling out a Redis Cluster."""
+
+
+def helping(found: Sequence[Room], *, is_cluster: bool = False) -> tuple[Move, ...]:
+    """Return the scaling options that relieve the first bottleneck."""
+    bottleneck = resource_headroom.first(found)
+    moves = (MOVES[0], MORE_MASTERS) if is_cluster else MOVES
+    return tuple(
+        option for option in moves if bottleneck is not None and bottleneck.name in option.helps
+    )
+
+
+def judge(
+    found: Sequence[Room], load: Workload, *, is_replica: bool, coverage: Coverage = WHOLE
+) -> Verdict:
+    """Return whether the server has enough headroom, and otherwise what to do first."""
+    bottleneck = resource_headroom.first(found)
+    if is_replica:
+        return Verdict(
+            None, "Cannot estimate capacity: this server is a replica. Measure its master instead."
+        )
+    if bottleneck is None or bottleneck.times is None:
+        return Verdict(
+            None,
+            "Cannot estimate capacity: the server does not report any of the required metrics.",
+        )
+    if coverage.has_missing_nodes and bottleneck.times >= COMFORTABLE:
+        return Verdict(
+            None,
+            (
+                "Cannot estimate capacity: the masters that responded have spare capacity, but "
+                "the others could not be measured."
+            ),
+        )
+    if not load.added and not load.finished:
+        scope = "" if coverage.is_complete else " in the queues that were found"
+        return Verdict(
+            None,
+            (
+                "Cannot estimate capacity: no jobs were added or finished in "
+                f"{load.seconds:.0f}s{scope}. Run the command during a busy period, or measure for "
+                "longer with --seconds."
+            ),
+        )
+    options = helping(found, is_cluster=coverage.nodes > 1)
+    multiple, names = shown(bottleneck.times), ", or ".join(option.to for option in options)
+    if bottleneck.times >= COMFORTABLE:
+        return Verdict(
+            stay=True,
+            text=f"No need to scale: capacity is {multiple} the current load (limiting resource: "
+            f"{bottleneck.name}). When capacity drops below {COMFORTABLE:.0f}x, switch to "
+            f"{names}.",
+        )
+    return Verdict(
+        stay=False,
+        text=f"Time to scale up, because capacity is only {multiple} the current load (limiting "
+        f"resource: {bottleneck.name}). Apply any tuning tips first. If that is not enough, "
+        f"switch to {names}.",
+    )
+
+
+def shown(times: float) -> str:
+    """Format headroom as a multiple of the current load: `2.5x`, `over 100x`."""
+    max_shown, decimal_limit = 100, 10
+    if times > max_shown:
+        return f"over {max_shown}x"
+    return f"{times:.1f}x" if times < decimal_limit else f"{times:.0f}x"

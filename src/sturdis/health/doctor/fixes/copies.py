@@ -1,0 +1,223 @@
+"""`doctor --copies`: finds data that exists only in a pre-sync backup.
+
+See docs/repair.md#with-sentinels.
+
+A pre-sync backup is a copy of a server's old AOF, saved before the server synced from a new master.
+See docs/repair.md#with-sentinels.
+"""
+
+import os
+import re
+import shutil
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access import temp_server
+from sturdis.access.bullmq import restore_file
+from sturdis.access.bullmq.restore import plan
+from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.bullmq.restore.job_comparison import surveyed
+from sturdis.access.bullmq.restore.targets import Options, targets
+from sturdis.access.connect.connected_server import Reached
+from sturdis.access.local import binaries, data_folder, members
+from sturdis.access.redis import budget, client, keyspace
+from sturdis.access.redis.client import Link, RefusedError
+from sturdis.access.redis.masters import Masters
+from sturdis.deploy.up.snapshot import SETTINGS
+from sturdis.errors import SturdisError, UsageError
+from sturdis.model.aof import guard, manifest, stamp
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes
+from sturdis.model.replies import Command, Reply, text
+from sturdis.queues.export_run import export
+from sturdis.text.invocation import sturdis
+
+MOVING = (
+    "wait", "paused", "active", "delayed", "prioritized", "priority", "waiting-children", "stalled",
+    "marker", "events", "id", "pc",
+)  # fmt: skip
+"""Queue keys that change as jobs are processed. The jobs themselves are compared instead."""
+
+EXPIRING = (b":lock", b":stalled-check", b":limiter")
+"""Suffixes of a queue's short-lived keys, which are not compared."""
+
+ANY_RELEASE = 5
+"""The BullMQ major version to assume if a queue records none. The value does not matter because
+nothing is written."""
+
+READS: dict[str, Command] = {
+    "string": ("GET",), "hash": ("HGETALL",), "set": ("SMEMBERS",),
+    "zset": ("ZRANGE", 0, -1, "WITHSCORES"), "list": ("LRANGE", 0, -1),
+}  # fmt: skip
+
+AT_ONCE = 1000
+"""Maximum number of elements per command. Must be even, because some elements come in pairs."""
+
+
+class Compared(Struct, frozen=True):
+    """The result of comparing a pre-sync backup with the master."""
+
+    path: Path
+    jobs: Sequence[Conflict] = ()
+    """The jobs that the master lacks."""
+    keys: Sequence[bytes] = ()
+    """Keys containing data that is missing from the master, including the keys for `jobs`."""
+    unknown: str = ""
+    """Why the comparison is incomplete; empty if it is complete."""
+
+    @property
+    def is_redundant(self) -> bool:
+        """Whether the comparison was complete, and the master has everything in the copy."""
+        return not (self.jobs or self.keys or self.unknown)
+
+
+def find(folder: Path) -> list[Path]:
+    """Return the pre-sync backups in a data directory, or the directory if it is a backup.
+
+    Raises:
+        UsageError: `usage`: the path is not a Sentinel data directory or a pre-sync backup.
+    """
+    if data_folder.is_group(folder):
+        return [*map(Path, members.copies(folder))]
+    if not (folder / guard.FOLDER).is_dir() or data_folder.is_served(folder):
+        raise UsageError(
+            "usage",
+            (
+                f"{folder} is neither a copy saved during a failover nor the data directory of a "
+                "Sentinel deployment"
+            ),
+            why=f"a saved copy contains {guard.FOLDER}/, and is not in use by a server",
+            do=f"list the saved copies:\n  {sturdis()} doctor",
+        )
+    return [folder]
+
+
+def is_kept_by(server: Reached, copy: Path) -> bool:
+    """Return whether a copy belongs to the running local deployment of this master."""
+    group = data_folder.group_of(Path(server.running.at.data)) if server.running else None
+    backup_dirs = [group / name / guard.KEPT_FOLDER for name in members.SERVERS] if group else []
+    return any(copy.resolve().parent == backup_dir.resolve() for backup_dir in backup_dirs)
+
+
+def remove(copy: Path) -> None:
+    """Delete a copy, renaming it first so that a partial deletion cannot look valid.
+
+    Raises:
+        DataError: `data.not_writable`.
+    """
+    with data_folder.refusing(copy):
+        shutil.rmtree(copy.resolve().rename(copy.resolve().with_name(f"removed-{copy.name}")))
+
+
+def compare(copy: Path, master: Link, work: Path) -> Compared:
+    """Compare a saved copy with the master, using the empty directory `work` to load it."""
+    reason = "no Redis or Valkey binary is installed"
+    try:
+        # A copy taken from a pod does not record which server version wrote it.
+        for server in binaries.installed():
+            try:
+                return _compare_with(server.path, copy, master, work / "data")
+            except temp_server.EndedError as error:
+                reason = str(error).strip().rpartition("\n")[2]
+                shutil.rmtree(work / "data")
+    except (SturdisError, RefusedError, OSError, ValueError) as error:
+        return Compared(copy, unknown=str(error))
+    return Compared(copy, unknown=f"no server on this machine can load the copy: {reason}")
+
+
+def _compare_with(binary: str, copy: Path, master: Link, folder: Path) -> Compared:
+    shutil.copytree(copy / guard.FOLDER, folder / guard.FOLDER)
+    settings = ("--appendonly", "yes", "--aof-load-truncated", "no", *SETTINGS)
+    with temp_server.serving(binary, folder, settings) as (conn, _address):
+        exported = export(conn, folder / "export.jsonl")
+        jobs, gaps = _lacking_jobs(master, folder / "export.jsonl")
+        keys = [*_lacking_keys(conn, master, exported.queues)]
+        return Compared(copy, jobs, keys, ". ".join((*gaps, *_not_compared(copy, conn))))
+
+
+def _not_compared(copy: Path, conn: Link) -> Iterator[str]:
+    """Yield a message for each part of a copy that is not compared: extra files and functions."""
+    aof_dir = copy / guard.FOLDER
+    entries = manifest.parse((aof_dir / guard.MANIFEST).read_bytes()).active_files
+    expected_paths = {
+        aof_dir,
+        copy / data_folder.POSITION,
+        copy / data_folder.RECORD,
+        aof_dir / guard.MANIFEST,
+    }
+    expected_paths |= {aof_dir / os.fsdecode(entry.name) for entry in entries}
+    for path in sorted({*copy.iterdir(), *aof_dir.iterdir()} - expected_paths):
+        yield f"{path.relative_to(copy)} was not compared"
+    if conn.call("FUNCTION", "LIST") != conn.call("FUNCTION", "LIST", "LIBRARYNAME", stamp.LIBRARY):
+        yield "Function libraries were not compared"
+
+
+def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:
+    """Return the exported jobs missing from the master, and any gaps in the export."""
+    export_info = restore_file.read(file)
+    options = Options(release=0 if all(export_info.releases.values()) else ANY_RELEASE)
+    with Masters(master) as masters:
+        by_queue = targets(masters, export_info, options)
+        dry_run = {queue: replace(target, is_plan=True) for queue, target in by_queue.items()}
+        with surveyed(file, export_info, dry_run) as job_index:
+            plan.decide(job_index, options)
+            jobs = [
+                Conflict.from_job(job_index.read_job(offset))
+                for offset in job_index.select_offsets("verdict != 'present'")
+            ]
+    return jobs, [*export_info.gaps, *export_info.causes.values()]
+
+
+def _lacking_keys(copy: Link, master: Link, copy_queues: Sequence[Queue]) -> Iterator[bytes]:
+    """Yield the keys in a copy that contain data missing from the master."""
+    (keyspace_info,) = client.ask(copy, [("INFO", "keyspace")])
+    for db in map(int, re.findall(r"^db(\d+):", text(keyspace_info), re.MULTILINE)):
+        db_queues = [queue for queue in copy_queues if (queue.db or 0) == db]
+        state_keys = {to_bytes(queue.key(name)) for queue in db_queues for name in MOVING}
+        prefixes = tuple(to_bytes(queue.key("")) for queue in db_queues)
+        with keyspace.selected(copy, db), keyspace.selected(master, db):
+            for page in client.steps(copy):
+                ttls = client.ask(copy, (("PTTL", key) for key in page))
+                locks = {
+                    key
+                    for key, ttl in zip(page, ttls, strict=True)
+                    if ttl != -1 and key.startswith(prefixes) and key.endswith(EXPIRING)
+                }
+                yield from _differing(copy, master, sorted({*page} - state_keys - locks))
+
+
+def _differing(copy: Link, master: Link, keys: Sequence[bytes]) -> Iterator[bytes]:
+    kinds = dict(zip(keys, client.ask(copy, (("TYPE", key) for key in keys)), strict=True))
+    reads = {key: READS[text(kind)] for key, kind in kinds.items() if text(kind) in READS}
+    yield from (key for key in keys if key not in reads)
+    values = client.ask(
+        copy, ((read[0], key, *read[1:]) for key, read in reads.items()), measure=False
+    )
+    checks = [
+        (key, command, expected)
+        for key, value in zip(reads, values, strict=True)
+        for command, expected in _questions(key, kinds[key], value)
+    ]
+    replies = budget.call_all(master, [command for _key, command, _expected in checks])
+    results = zip(checks, replies, strict=True)
+    yield from dict.fromkeys(
+        key for (key, _command, expected), reply in results if reply != expected
+    )
+
+
+def _questions(key: bytes, kind: Reply, value: Reply) -> Iterator[tuple[Command, object]]:
+    """Yield read commands, each with the reply expected if the master contains this value."""
+    if isinstance(value, bytes) or not isinstance(value, Sequence):
+        yield ("GET", key), value
+        return
+    for start in range(0, len(value), AT_ONCE):
+        part = tuple(item for item in value[start : start + AT_ONCE] if isinstance(item, bytes))
+        if kind == b"list":
+            yield ("LRANGE", key, start, start + len(part) - 1), part
+        elif kind == b"set":
+            yield ("SMISMEMBER", key, *part), (1,) * len(part)
+        else:
+            yield ("HMGET" if kind == b"hash" else "ZMSCORE", key, *part[::2]), part[1::2]

@@ -1,0 +1,234 @@
+"""Detects errors that match no known kind, finds their origin, and masks secrets."""
+
+import json
+import re
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from typing import Literal
+
+from sturdis.health.doctor.logs import consoles, error_attribution
+from sturdis.health.doctor.logs.times import TIMESTAMP
+from sturdis.model.bullmq.signature import MASK, MAX_HEADLINE, headline, signature
+from sturdis.text.redaction import without_passwords
+
+Thrower = Literal["bullmq", "client", "application"]
+
+HINTS = {
+    b"err": re.compile(rb"err\b"),
+    b"failed": re.compile(rb"failed"),
+    b"fatal": re.compile(rb"fatal"),
+    b"unhandled": re.compile(rb"unhandled"),
+    b"unhandledrejection": re.compile(rb"unhandled"),
+    b"critical": re.compile(rb"critical"),
+    b"panic": re.compile(rb"panic"),
+    b"killed": re.compile(rb"killed"),
+    b"oomkilled": re.compile(rb"oomkilled"),
+    b"exited with": re.compile(rb"exited with"),
+    b"unable to": re.compile(rb"unable to"),
+    b"could not": re.compile(rb"could not"),
+    b"cannot": re.compile(rb"cannot"),
+    b"level": re.compile(rb'vel\\?": ?[56]0'),
+}
+"""Fast patterns for possible errors. Each runs only on a block that has the words of its key."""
+
+CLASS_HINTS = {b"rror": re.compile(rb"rror"), b"xption": re.compile(rb"xception")}
+"""Fast patterns for error class names, keyed by the suffix of their `text.stems`."""
+
+MAX_TRACE_LINES = 30
+
+_COLOUR = re.compile(r"\x1b?\[[0-9;]{1,24}m|\x00")
+_PREAMBLE = re.compile(
+    rf"(?:{error_attribution.PREFIX}|\[Nest\] +\d+ +- +)*\|? ?"
+    rf"(?:\[?(?:{TIMESTAMP.pattern}|1\d{{9,18}}\b)\]?:? ?(?:std(?:out|err) [FP] |app\[\S+\]: )?)*",
+    re.IGNORECASE,
+)
+_SERVER_LINE = re.compile(r"\d+:[MSCX] \d\d \w{3} ")
+_ERROR_LEVEL = re.compile(
+    r"(?<![\w=/'\".,-])(?<!(?i:level): )(?<!(?i:level|queue) )(?<!priority )(?<!(?i:queue): )"
+    r"(?:ERROR|FATAL|CRITICAL|PANIC|ERR)\b[\]:! \t]"
+    r"|(?i:[\[<|] ?(?:error|fatal) *[\]>|]|(?<![\w-])level=\"?(?:error|fatal)\b\"?(?= ))"
+    r"|^\W*(?:\[[^]]*\] *)*(?:error|fatal|panic)[: \t]"
+)
+_CALM_LEVEL = re.compile(r"(?i:\b(?:info|debug|trace|verbose|notice)\b)|\bLOG\b")
+_EXCEPTION = re.compile(r"(?<![\w.])(?!on[A-Z])[\w.]*(?:Error|Exception)(?: ?\[\w+\])?:(?= |$)")
+_JOB_FAILED = re.compile(
+    r"\b(?:job|execution) (?:\S+ ){0,3}(?<!not )(?<!\b0 )failed\b(?! jobs|=|:? \d+(?:$|,))",
+    re.IGNORECASE,
+)
+_FAILURE = re.compile(
+    r"^\W*(?:\[[^]]*\] *)*(?:error|unable to|could not|cannot) (?=\w)"
+    r"|\bfailed (?:to|with|for|after) "
+    r"|(?<=[a-z] )(?<!no )(?<!none )(?:failed(?::|\.?$)|error:)"
+    r"|\bunhandled ?(?:promise ?)?rejection:"
+    r"|\buncaught ?exception:|^killed$|\boomkilled\b|exited with code (?!0|143|130)(?=\d)",
+    re.IGNORECASE,
+)
+_HARMLESS = re.compile(
+    r"\W*(?:(?:null|none|nil|false|undefined|0)\W*(?:$|[,}]|\w+[:=])|\d+ *[,}|]"
+    r"|(?:report|track|handl|monitor|logg)(?:ing|ers?) (?:is |\w+ed\b)|rate\W+\d|count\W+\d"
+    r"|\(node:\d+\)|\[function)",
+    re.IGNORECASE,
+)
+"""Text after a word such as `error` that makes it a counter, a setting or an empty field."""
+_DETAIL = re.compile(
+    r"\s*(?:at \S.*[:)]|throw |raise |[\]})^]|\d+ \| )|\s{2,}(?:\W?[a-z]\w*\W?[: ]|['\"])"
+)
+"""A stack frame, a property of an error, or a quoted line of source code."""
+_CONTROL_FLOW = re.compile(r"bullmq:(?:movedTo|rateLimit)|\b(?:Delayed|WaitingChildren)Error\b")
+"""Processors throw these on purpose, to tell the worker that they have moved the job."""
+
+
+@lru_cache(maxsize=64)
+def _content(line: bytes) -> tuple[str, str]:
+    """Return a line's text without prefix, time and JSON, and its level if the JSON has one."""
+    content, level = line.decode(errors="replace"), ""
+    for _layer in range(3):  # Docker's JSON may hold the application's JSON
+        content = _COLOUR.sub("", content).rstrip()
+        if preamble := _PREAMBLE.match(content):
+            content = content[preamble.end() :]
+        if not content.lstrip().startswith('{"'):
+            break
+        try:
+            fields = consoles.fields_of(json.loads(content))
+        except (ValueError, RecursionError):
+            return content, "error" if re.search(r'"level": ?(?:[56]0|"error")', content) else level
+        level = consoles.first_of(fields, consoles.LEVEL_KEYS) or level
+        content = consoles.message_of(fields)
+    return content, level
+
+
+def error_in(line: bytes) -> str | None:
+    """Return the error that a line reports, without its time and level; None if it reports none."""
+    content, level = _content(line)
+    first_line = content.lstrip("\n").partition("\n")[0][:MAX_HEADLINE]
+    if (
+        _DETAIL.match(first_line)
+        or _SERVER_LINE.match(first_line)
+        or _CONTROL_FLOW.search(first_line)
+    ):
+        return None
+    if consoles.is_error_level(level):
+        return None if _HARMLESS.match(first_line) else content or "(no message)"
+    for pattern in (_ERROR_LEVEL, _EXCEPTION, _JOB_FAILED, _FAILURE):
+        match = pattern.search(first_line)
+        if not match or _HARMLESS.match(first_line, match.end()):
+            continue
+        if (
+            pattern is _FAILURE
+            and match[0].endswith(":")
+            and first_line[match.end() :].strip().isdecimal()
+        ):
+            continue
+        is_low_severity = level in ("10", "20", "30") or _CALM_LEVEL.search(
+            f"{level} {first_line[: match.start()]}"
+        )
+        if is_low_severity and pattern in (_ERROR_LEVEL, _FAILURE):
+            continue
+        start = match.end() if pattern is _ERROR_LEVEL else 0
+        return content.lstrip("\n")[start:].lstrip(" :|-\t") or first_line
+    return None
+
+
+def server_warning_in(line: bytes) -> str:
+    """Return the message of a line that a server logged as a warning; empty for any other line."""
+    content, _level = _content(line)
+    return content.partition(" # ")[2][:MAX_HEADLINE] if _SERVER_LINE.match(content) else ""
+
+
+def details(line: bytes, following: Iterable[bytes]) -> list[str]:
+    """Return the lines that continue an error: the rest of its message, and its stack trace."""
+    prefix = error_attribution.prefix_of(line)
+    message: list[str] = []
+    trace: list[str] = []
+    for next_line in following:
+        if error_attribution.prefix_of(next_line) != prefix:
+            continue
+        content, _level = _content(next_line)
+        if _DETAIL.match(content):
+            trace.append(content)
+        elif trace or error_in(next_line):
+            break
+        else:
+            message.append(content)
+    return message + trace if trace else []
+
+
+def is_heading(error: str) -> bool:
+    """Return whether an error line only announces the error on a later line."""
+    return "AggregateError" in error or error.lower().endswith((":", "{", "error"))
+
+
+_NODE_FRAME = re.compile(r"(?:^|\s)at ((?:[^\n()]{0,200}\()?[^\n()]{1,400}?):\d+:\d+")
+_PYTHON_FRAME = re.compile(rb'File "([^"]+)", line \d')
+_PACKAGE = re.compile(r".*(?:node_modules|-packages)/((?:@[^/]+/)?[^/]+)/")
+_BULLMQ = re.compile(r"bull(?:mq)?(?:-?v?\d[\d.]*)?|@taskforcesh/bullmq-pro")
+_CLIENT = re.compile(r"io(?:redis|valkey)|redis(?:-parser)?|@redis/.*|@valkey/.*")
+_TRANSPARENT = re.compile(
+    r"(?:^|[( ])(?:node:|internal/|native|events\.js)|/classes/errors/"
+    r"|node_modules/(?:cron-parser|msgpackr|luxon|lodash|semver|tslib|uuid)/"
+)
+"""Matches frames in Node.js and BullMQ's dependencies. Errors there are attributed to the caller.
+"""
+_NETWORK = re.compile(r"\b(?:getaddrinfo|connect|read|write) E[A-Z]{2}|fetch failed")
+_RELAYS = re.compile(
+    r"^async |callProcessJob|processFn|handlers\.|onFailed|/sandbox\.[jt]s"
+    r"|Job\.finished|^[^(]*/bull/lib/job\.js"
+)
+"""Matches frames where BullMQ or Bull awaits application code or rethrows its errors."""
+
+
+def thrower(error: str, preceding: Sequence[bytes]) -> Thrower:
+    """Determine where an error was thrown from its innermost stack frame.
+
+    Errors from a processor also include worker frames, but further up the stack.
+
+    Args:
+        error: Its message and the stack trace that follows.
+        preceding: The lines before it, where Python prints the innermost frame.
+    """
+    if re.match(r"(?:.*Error: )?BullMQ: ", error):
+        return "bullmq"
+    if _NETWORK.search(error.partition("\n")[0]):  # already attributed to another service
+        return "application"
+    frames = _NODE_FRAME.findall(error)
+    if not frames and preceding and _content(preceding[-1])[0].startswith(" "):
+        paths = _PYTHON_FRAME.findall(b"\n".join(preceding))
+        frames = [path.decode(errors="replace") for path in paths[-1:]]
+    for raw_frame in frames:
+        frame = re.sub(r"\\+", "/", raw_frame)
+        if _TRANSPARENT.search(frame):
+            continue
+        package = _PACKAGE.match(frame)
+        if package and _BULLMQ.fullmatch(package[1]) and not _RELAYS.search(frame):
+            return "bullmq"
+        return "client" if package and _CLIENT.fullmatch(package[1]) else "application"
+    return "application"
+
+
+_SENSITIVE = r"(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|credentials?|auth|signature|session)"
+_SECRETS = (
+    re.compile(r"((?:authorization|cookie)\W{0,2}[:=] *).*", re.IGNORECASE),
+    re.compile(
+        rf"({_SENSITIVE}(?: provided| is| was)?\\?[\"']?(?: *[:=]+>? *| +(?=[\"'`])))"
+        r"""(?:"[^"]*"|'[^']*'|`[^`]*`|\S+)""",
+        re.IGNORECASE,
+    ),
+    re.compile(
+        r"((?:\b(?:bearer|basic|auth|token|secret|api.?key)|password|requirepass| -[ap]) +(?:is )?)"
+        r"(?!(?:authentication|for|is|was|has|not|or|and|in|must|expired|failed|invalid|missing"
+        r"|required|provided|reset|refresh)\b)\S+",
+        re.IGNORECASE,
+    ),
+    re.compile(r"()\b(?:(?:[sr]k|gh[opsu]|xox\w|whsec|glpat)[_-]|eyJ|AKIA)[\w.-]{8,}"),
+    re.compile(r"()(?<![\w+/])(?=[a-zA-Z+/]*\d)[a-zA-Z0-9+/]{32,}=*"),
+    re.compile(r"(\{|\bargs\b\W*).+"),  # an object or a command's arguments may be a job's data
+)
+"""Each pattern's first group is kept, and the rest of its match is masked."""
+
+
+def masked_signature(error: str) -> str:
+    """Return an error's signature without passwords, tokens, objects and control characters."""
+    line = without_passwords(headline(error))
+    for pattern in _SECRETS:
+        line = pattern.sub(rf"\1{MASK}", line)
+    return "".join(filter(str.isprintable, signature(line))) or MASK

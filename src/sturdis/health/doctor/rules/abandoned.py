@@ -1,0 +1,92 @@
+"""Detect unused queues left behind by creating one queue per order, user or request."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import QueueSamples, ServerActivity
+from sturdis.health.doctor.rules.advice import queue_task
+from sturdis.model.bullmq.queues import unfinished
+from sturdis.model.commands import Commands
+from sturdis.model.facts import ServerFacts, Unseen
+from sturdis.model.report import Severity
+
+MIN_QUEUES = 1_000
+"""Minimum number of unused queues worth reporting."""
+
+MIN_QUEUES_READ = 250
+"""Minimum number of unused queues needed to extrapolate to queues that were not read."""
+
+NO_EXPIRY = (
+    "do not set an expiry on these keys, and do not let the server evict them. That would also "
+    "delete jobs"
+)
+ONE_QUEUE = (
+    "Use a single queue, and put the order or user ID in the job's data. Then call obliterate() "
+    "on each old queue for which getJobCounts() shows no jobs"
+)
+
+
+def unused_queues(activity: ServerActivity) -> list[QueueSamples]:
+    """Return queues with no workers or unfinished jobs, if there are enough to report."""
+    if isinstance(activity.queues, Unseen) or len(activity.queues) < MIN_QUEUES_READ:
+        return []
+    if isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave":
+        return []
+    unused = [queue for queue in activity.queues if _is_unused(queue, activity)]
+    count = len(unused) - activity.nameless_workers
+    estimate = count + activity.coverage.unread * count / len(activity.queues)
+    return unused if count >= MIN_QUEUES_READ and estimate >= MIN_QUEUES else []
+
+
+def _is_unused(queue: QueueSamples, activity: ServerActivity) -> bool:
+    if unfinished(queue.after.counts) or queue.expected.workers != "always":
+        return False
+    return not (queue.after.is_checked or activity.get_named_clients(queue.queue))
+
+
+def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield one diagnosis for all unused queues."""
+    if not (unused := unused_queues(activity)):
+        return
+    empty_queues = [queue for queue in unused if not any(queue.after.counts.values())]
+    evidence = (
+        f"{len(unused):,} queues have no workers and no unfinished jobs, for example "
+        f"{unused[0].name} and {unused[-1].name}. Completely empty: {len(empty_queues):,}"
+    )
+    if activity.coverage.unread:
+        evidence += f". Possible queues that were not read: {activity.coverage.unread:,}"
+    steps = [NO_EXPIRY]
+    # `queues repair` needs a job or an event to tell for how long a queue has been unused.
+    repairable_queues = [
+        queue for queue in unused if queue.after.events or any(queue.after.counts.values())
+    ]
+    if repairable_queues:
+        repair = queue_task(commands, "repair", repairable_queues[0].queue, "--abandoned")
+        steps.append(
+            "To export and delete queues that have been unused for a week, pass their names to:\n"
+            f"  {repair}"
+        )
+    yield Diagnosis(
+        id="queues.abandoned",
+        severity=Severity.MINOR,
+        what="a large number of queues appear to be abandoned",
+        seen=evidence,
+        why="A queue's keys stay in Redis after close(). An application that creates a queue for "
+        "each order, user or request eventually fills memory with them.",
+        do="\n".join((*steps, ONE_QUEUE)),
+    )
+
+
+def without_expiry_advice(diagnosis: Diagnosis, facts: ServerFacts) -> Diagnosis:
+    """Correct `keys.expiry` if the keys look like id counters of Bull under a custom prefix."""
+    examples = () if isinstance(facts.sample, Unseen) else facts.sample.examples
+    if not examples or not all(key.endswith(":id") for key in examples):
+        return diagnosis
+    return replace(
+        diagnosis,
+        why=f"{diagnosis.why} These keys look like the ID counters that abandoned Bull queues "
+        "leave behind.",
+        do=f"if these are Bull's ID counters, {NO_EXPIRY}\n{ONE_QUEUE}",
+    )

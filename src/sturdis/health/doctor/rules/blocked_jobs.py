@@ -1,0 +1,297 @@
+"""Detect jobs that will not run because they are locked, stalled, postponed or expiring."""
+
+import math
+from collections.abc import Iterator, Sequence
+
+from sturdis.health.doctor.clients import Library, library_of
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import History, Job
+from sturdis.health.doctor.rules import memory, timeline
+from sturdis.health.doctor.rules.advice import jobs_are, on_key, possible, queue_task, since, some
+from sturdis.health.doctor.rules.workers import (
+    CHECK_SECONDS,
+    CLOCK_SECONDS,
+    NOT_NOW,
+    RECONNECT_SECONDS,
+)
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.report import Severity
+from sturdis.text.units import capitalized, counted, lasting, printable
+
+LOCK_SECONDS = 120
+"""Locks with a longer TTL are reported, because they delay job recovery."""
+
+SAME_TIME_SECONDS = 2
+"""Tolerance when comparing a job's start with a connection's age, which is in whole seconds."""
+
+POSTPONED_SECONDS = 10 * 365 * 86_400
+"""A longer delay is assumed to be a timestamp that was passed by mistake."""
+
+
+def diagnose(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis | str]:
+    """Yield findings for stalled, locked, postponed or expiring jobs, and for clock skew."""
+    history = queue.history or History()
+    yield from _stalled(queue, activity, commands)
+    yield from list(_locked(queue, history, activity, commands)) or _unattended(queue, activity)
+    yield from _postponed(queue, history, activity, commands)
+    yield from _future(queue, history, commands)
+    yield from _expiring(queue, history, commands)
+
+
+def _stalled(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis]:
+    if not (ids := queue.before.unlocked & queue.after.unlocked):
+        return
+    evidence = (
+        f"{queue.name}: no lock on {len(ids)} of "
+        f"{counted(len(queue.after.active or ()), 'active job')} (IDs: {some(ids)})"
+    )
+    severity, why, advice = _recovery(queue, activity, commands)
+    causes = ["the worker stopped", "the worker lost its connection"]
+    if timeline.completes_steadily(queue, activity):
+        evidence += ". The only worker kept completing other jobs"
+        causes = [
+            "the worker got an error when it stored the job's result or failure",
+            "the processor moves its own job, or the lock is not being renewed",
+        ]
+    elif activity.get_workers(queue.queue) or activity.has_unnamed_clients:
+        causes.append("the worker's event loop is blocked")
+    yield Diagnosis(
+        id="jobs.stalled",
+        severity=severity,
+        what="active jobs have lost their lock",
+        seen=evidence,
+        why=f"{why}\n{possible(causes)}",
+        do=NOT_NOW if memory.is_full(activity) else advice,
+        now=True,
+    )
+
+
+def _unattended(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    """Yield a note on active jobs whose worker is not connected, while their locks still hold."""
+    if isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave":
+        return
+    if activity.get_workers(queue.queue) or activity.nameless_workers:
+        return
+    active = set(queue.before.active or ()) & set(queue.after.active or ())
+    if locked := active - queue.after.unlocked:
+        yield (
+            f"{queue.name}: {jobs_are(len(locked))} active, but no worker was found for this "
+            "queue. If the worker was killed, start a new one. Active jobs stall when their "
+            "locks expire. They then run again or fail, depending on maxStalledCount (in n8n, "
+            "they fail)"
+        )
+
+
+def _recovery(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> tuple[Severity, str, str]:
+    """Return whether a worker will recover the stalled jobs: severity, reason and advice."""
+    workers, check_ttl = activity.get_workers(queue.queue), queue.standstill.checked
+    library = library_of(queue, activity)
+    oldest = max((math.inf if worker.age is None else worker.age for worker in workers), default=0)
+    if check_ttl is not None and check_ttl > LOCK_SECONDS:
+        expiry = "never expires" if check_ttl == math.inf else f"expires in {lasting(check_ttl)}"
+        why = (
+            "Workers skip the check for stalled jobs while the queue's stalled-check key exists, "
+            f"and that key {expiry}."
+        )
+        delete_command = on_key(commands, queue.queue, "del", "stalled-check")
+        option_advice = library.format_option_advice("stalled_interval")
+        advice = (
+            f"delete the key to allow the next check:\n  {delete_command}\n"
+            f"Then restart the workers\n{capitalized(option_advice)}"
+        )
+        return Severity.SERIOUS, why, advice
+    if workers and all(worker.is_blocked for worker in workers) and queue.is_stalled_check_missing:
+        why, advice = _checks_are_off(queue, library)
+        if oldest <= CHECK_SECONDS:  # A previous worker's key may have blocked the check.
+            why = f"The workers have just started and may still recover these jobs. {why}"
+            advice = f"wait a minute. If the jobs still have no lock, {advice}"
+        return Severity.SERIOUS, why, advice
+    last_work_age = queue.history.last_activity_age if queue.history else None
+    has_fetched = (
+        any(worker.has_fetched for worker in workers) or (last_work_age or math.inf) < oldest - 1
+    )
+    if workers and not has_fetched and queue.is_stalled_check_missing:
+        why = (
+            "Workers are connected, but they have not requested a job or checked for stalled "
+            "jobs. Their second Redis connection may be hanging, which can happen after a node "
+            "fails."
+        )
+        return Severity.SERIOUS, why, "restart the workers, unless they have only just started"
+    if workers or (check_ttl is not None and activity.has_unnamed_clients):
+        why = (
+            f"A worker detects stalled jobs within two checks ({CHECK_SECONDS}s apart) and runs "
+            "them again. Jobs that exceed maxStalledCount fail instead. By default that happens "
+            "on the second stall, or on the first if maxStalledCount is 0, as in n8n. With "
+            "removeOnFail, those failed jobs are deleted."
+        )
+        show = queue_task(commands, "show", queue.queue)
+        return Severity.MINOR, why, f"wait a minute, then check the queue again:\n  {show}"
+    why = "Only a worker can recover stalled jobs, and no worker is connected to this queue."
+    return (
+        Severity.CRITICAL,
+        why,
+        "start a worker for this queue. If the worker keeps crashing, fix the crash first",
+    )
+
+
+def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
+    """Return the cause and the advice for idle workers that never check for stalled jobs."""
+    why = "Workers are connected, but they are not checking for stalled jobs"
+    if library.client == "python":
+        return f"{why}.", "restart the workers"
+    if library.client == "bull":
+        why += ". Their settings.stalledInterval option may be 0."
+        return why, library.format_option_advice("stalled_interval")
+    why += ". They have the skipStalledCheck option enabled"
+    advice = "run at least one worker without skipStalledCheck"
+    if queue.after.major <= 1:
+        why += ", or they use BullMQ 1, where only a QueueScheduler runs this check"
+        advice += ". If you use BullMQ 1, run a QueueScheduler"
+    return f"{why}.", advice
+
+
+def _head_start(job: Job, history: History, workers: Sequence[Client], uptime: int) -> float:
+    """Return how many seconds before the oldest worker connected the job was fetched."""
+    fetch_ages = [event.age for event in history.filter_events("active") if event.job == job.id]
+    predates_server = min(fetch_ages, default=job.started or 0) > uptime
+    oldest = max(
+        (math.inf if worker.age is None else worker.age for worker in workers), default=-math.inf
+    )
+    if predates_server and oldest >= uptime - RECONNECT_SECONDS:
+        return -math.inf  # its worker may have held it across the server's restart
+    return (job.started or 0) - oldest
+
+
+def _locked(
+    queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis | str]:
+    """Yield a diagnosis for long-lived locks that predate every worker connection."""
+    long_locked_jobs = [job for job in history.active if (job.lock or 0) > LOCK_SECONDS]
+    if not long_locked_jobs or isinstance(activity.clients, Unseen):
+        return
+    named_workers = activity.get_workers(queue.queue)
+    workers, uptime = (
+        named_workers or activity.workers.get("", ()),
+        activity.get_info_number("uptime_in_seconds"),
+    )
+    leads = {job: _head_start(job, history, workers, uptime) for job in long_locked_jobs}
+    # Ages are whole seconds, so a replacement that starts at once looks like the first worker.
+    is_certain = any(lead > 1 for lead in leads.values())
+    jobs = [job for job, lead in leads.items() if lead > (1 if is_certain else -SAME_TIME_SECONDS)]
+    if not jobs:
+        return
+    longest = max(job.lock or 0 for job in jobs)
+    expiry = "with no expiry" if longest == math.inf else f"for up to another {lasting(longest)}"
+    evidence = (
+        f"{queue.name}: {jobs_are(len(jobs))} locked {expiry} ({some(job.id for job in jobs)})"
+    )
+    locks = (queue.queue.key(f"{job.id}:lock") for job in jobs)
+    unlock = commands.redis("del", *locks, db=queue.queue.db)
+    if not is_certain:
+        yield (
+            f"{evidence}. No worker connection is older than these locks, so the worker that "
+            "picked up the jobs may have been replaced. Only if that worker is gone, delete the "
+            "locks so that the jobs can run again (otherwise they will run twice):\n"
+            f"  {unlock}"
+        )
+        return
+    option_advice = library_of(queue, activity).format_option_advice("shorter_lock")
+    worker_note = "Every current worker connected after these jobs were picked up"
+    yield Diagnosis(
+        id="jobs.locked",
+        severity=Severity.SERIOUS,
+        what="active jobs are locked by a worker that appears to be gone",
+        seen=f"{evidence}. {worker_note if named_workers else 'No worker is connected'}",
+        why="A job is not considered stalled until its lock expires, so a long lockDuration delays "
+        "recovery after a crash or restart. Sturdis cannot tell a replaced worker from a "
+        "worker that only reconnected.",
+        do="only if the original worker is gone, delete the locks so that another worker can run "
+        "the jobs (otherwise they will run twice):\n"
+        f"  {unlock}\n"
+        f"{capitalized(option_advice)}",
+        since=since(activity, max(job.started or 0 for job in jobs) or None),
+    )
+
+
+def _postponed(
+    queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
+) -> Iterator[Diagnosis]:
+    jobs = [job for job in history.delayed if (job.due or 0) > POSTPONED_SECONDS and not job.error]
+    if not jobs:
+        return
+    years = min(job.due or 0 for job in jobs) / (365 * 86_400)
+    promote = queue_task(commands, "promote", queue.queue, jobs[0].id)
+    fix = "pass the delay in milliseconds from now, not as a timestamp"
+    if library_of(queue, activity).is_node_bullmq:
+        fix = (
+            "pass `delay: time - Date.now()` when you add a job, and call job.changeDelay() on "
+            "the existing jobs"
+        )
+    yield Diagnosis(
+        id="jobs.postponed",
+        severity=Severity.SERIOUS,
+        what="delayed jobs are due decades from now",
+        seen=f"{queue.name}: {len(jobs)} of {counted(len(history.delayed), 'sampled delayed job')} "
+        f"will not run for at least {years:.0f} years ({some(job.id for job in jobs)})",
+        why="The delay option is a number of milliseconds from now. Passing a timestamp instead "
+        "delays the job by the time elapsed since 1970. This is not a problem if you use a "
+        "very long delay on purpose, to hold jobs until you promote them.",
+        do=f"{fix}\nTo run the first of these jobs now, promote it:\n  {promote}",
+        since=since(activity, max(job.added or 0 for job in jobs) or None),
+    )
+
+
+def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if a client wrote a timestamp that is ahead of the server's clock."""
+    jobs = history.jobs
+    producer_ages = [job.added for job in jobs if not job.is_scheduled]
+    worker_ages = [history.checked, *(job.started for job in jobs)]
+    for role, ages, effect in (
+        ("producer", producer_ages, "That producer's delayed jobs start late by the same amount"),
+        (
+            "worker",
+            worker_ages,
+            "That worker starts delayed and scheduled jobs early by the same amount",
+        ),
+    ):
+        skew = -min((age for age in ages if age is not None), default=0)
+        if skew > CLOCK_SECONDS:
+            yield Diagnosis(
+                id="clients.clock",
+                severity=Severity.MINOR,
+                what=f"a {role}'s clock is ahead of the server's",
+                seen=f"{queue.name}: a {role} wrote a timestamp that is {lasting(skew)} in the future",
+                why=f"{effect}, unless the server's clock is wrong instead.",
+                do="synchronize the clocks of your producers, workers and Redis server with NTP\n"
+                "Check the server's clock:\n"
+                f"  {commands.redis('time')}",
+                now=True,
+            )
+
+
+def _expiring(queue: QueueSamples, history: History, commands: Commands) -> Iterator[Diagnosis]:
+    jobs = [job for job in history.pending if job.expiry is not None]
+    if not jobs:
+        return
+    first = min(jobs, key=lambda job: job.expiry or 0)
+    yield Diagnosis(
+        id="jobs.expiring",
+        severity=Severity.SERIOUS,
+        what="unfinished jobs have a TTL and will lose their data",
+        seen=f"{queue.name}: a TTL is set on {len(jobs)} of "
+        f"{counted(len(history.pending), 'sampled job')}. Job {printable(first.id)} expires in "
+        f"{lasting(first.expiry or 0)}",
+        why="BullMQ never sets a TTL on jobs, so another client set it. When the key expires, the "
+        "job's data is deleted but its ID stays in the queue.",
+        do="remove the TTL to keep this job:\n"
+        f"  {on_key(commands, queue.queue, 'persist', first.id)}\n"
+        "Use removeOnComplete and removeOnFail instead of EXPIRE",
+    )

@@ -1,0 +1,257 @@
+"""Diagnoses a data directory: a damaged append-only file, ignored snapshots and leftover files.
+
+A running server still has all data in memory, so a rewrite repairs the file without loss. After
+the server stops, only the damaged file is left.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+
+from msgspec import Struct
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.model.aof import guard, legacy_formats
+from sturdis.model.aof.legacy_formats import FolderSurvey
+from sturdis.model.aof.scan import Scan, Tail
+from sturdis.model.commands import PLAIN, Commands, shell_command
+from sturdis.model.facts import OldSnapshot
+from sturdis.model.report import Severity
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import capitalized, counted, human_bytes
+
+MID_WRITE = (Tail.TORN_COMMAND, Tail.OPEN_TRANSACTION)
+"""Incomplete endings that are normal for the file that a running server appends to."""
+
+
+class LoadRefusal(Struct, frozen=True):
+    """The error with which the pre-start check would reject an append-only file."""
+
+    code: str
+    what: str
+    why: str
+
+
+class DataFiles(Struct, frozen=True):
+    """The result of reading a data folder."""
+
+    folder: str
+    is_live: bool
+    """Whether a running server uses the folder."""
+    problems: Sequence[LoadRefusal] = ()
+    torn: str = ""
+    """Describes the incomplete tail that the next start would truncate; empty if there is none, or
+    if the server is running."""
+    unread: int = 0
+    """Bytes of the append-only file that were skipped for lack of time."""
+    stale: Sequence[str] = ()
+    """Paths of temporary files left by interrupted rewrites."""
+    stale_bytes: int = 0
+    wrong_bytes: Sequence[str] = ()
+    """For each file, the position of the first corrupt byte that Redis skips when loading."""
+    conversion: str = ""
+    """The command that converts an RDB or Redis 6 file to a multi-part AOF; empty if not needed."""
+    unsaved: FolderSurvey | None = None
+    """The folder's contents if its running server has the AOF disabled; otherwise None."""
+    passed_over: FolderSurvey | None = None
+    """The folder's contents if a server started empty and ignored an RDB there; otherwise None."""
+    notes: Sequence[str] = ()
+    """One-line remarks on the checks that were made, and their limits."""
+
+
+FRAMES_READ = (
+    "every command in the incremental AOF files was parsed. These files have no checksum, so a "
+    "corrupt byte inside a value cannot be detected"
+)
+BASE_READ = "the base file's checksum is correct"
+BASE_WITHOUT_CHECKSUM = (
+    "the base file has no checksum (rdbchecksum is off, or the RDB version is below 5), so only "
+    "its record structure was checked"
+)
+
+
+def other_form(name: str, steps: str) -> str:
+    """Return the note for data that is an RDB or a Redis 6 AOF instead of a multi-part AOF.
+
+    Args:
+        name: The data file's name.
+        steps: The commands that convert the file; empty while a server uses it.
+    """
+    form = "a Redis 6 append-only file"
+    if name.endswith(".rdb"):
+        form = (
+            "a snapshot without an append-only file. A server with appendonly yes would start empty"
+        )
+    convert = f". `{sturdis()} up` cannot use this file until it is converted\n{capitalized(steps)}"
+    return f"{name} is {form}{convert if steps else ''}"
+
+
+def no_data_folder(folder: str, names: Collection[str], manifests: Collection[str]) -> str:
+    """Return the message that explains why a folder cannot be read as a data folder.
+
+    Args:
+        folder: Its path.
+        names: The names of the folder's entries.
+        manifests: The relative paths of AOF manifests in the folder.
+    """
+    if guard.MANIFEST in names:
+        parent = folder.rpartition("/")[0] or "/"
+        return (
+            f"{folder} is a subdirectory of a data directory. Pass its parent instead: "
+            f"{PLAIN.sturdis('doctor', '--data', parent)}"
+        )
+    if manifests:
+        return (
+            f"{folder} has its append-only file in a custom location "
+            f"({', '.join(sorted(manifests))}), set by appenddirname or appendfilename. This "
+            f"command only reads {guard.FOLDER}/{guard.MANIFEST}"
+        )
+    examples = ", ".join(sorted(names)[:3]) or "nothing"
+    return (
+        f"{folder} contains no Redis or Valkey data (found {examples}). Pass the directory from the "
+        f"server's `dir` setting: {sturdis()} doctor --data DIR"
+    )
+
+
+def is_damage(scan: Scan, *, is_live: bool, is_last: bool) -> bool:
+    """Return whether a file ends abnormally; a running server's write in progress is normal.
+
+    Args:
+        scan: The result of parsing the file, up to its size when it was opened.
+        is_live: Whether a server writes to it.
+        is_last: Whether this is the AOF's last part, to which a server appends.
+    """
+    if scan.tail is Tail.NONE:
+        return False
+    return not (is_live and is_last and scan.tail in MID_WRITE)
+
+
+def diagnose(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield diagnoses for corruption, incomplete tails, unsaved data and leftover files."""
+    if files.unsaved is not None:
+        yield _unsaved(files.unsaved)
+    else:
+        for problem in files.problems:
+            yield _damaged(files, problem, commands)
+    if files.passed_over is not None:
+        yield from _passed_over(files.passed_over)
+    yield from _torn(files)
+    yield from _wrong_bytes(files, commands)
+    yield from _stale(files, commands)
+
+
+def _unsaved(contents: FolderSurvey) -> Diagnosis:
+    return Diagnosis(
+        id="persistence.appendonly",
+        severity=Severity.SERIOUS,
+        what="do not stop the server that uses this directory: it has data that exists only in memory",
+        seen=legacy_formats.describe(contents),
+        why="The server does not write an append-only file. Any data that has not been saved to a "
+        "file is lost when the server stops.",
+        do=legacy_formats.save_first(contents),
+        now=True,
+    )
+
+
+def _passed_over(contents: FolderSurvey) -> Iterator[Diagnosis]:
+    snapshot = legacy_formats.passed_over(contents)
+    if snapshot is None:
+        return
+    path = f"{contents.folder.rstrip('/')}/{snapshot.name}"
+    precondition = "no server is using the directory"
+    if contents.server:
+        precondition = f"process {contents.server.pid} has exited"
+    yield Diagnosis(
+        id="persistence.appendonly",
+        severity=Severity.SERIOUS,
+        what="a server started empty and ignored an existing snapshot",
+        seen=f"{path} has {snapshot.keys} keys, but {guard.FOLDER} was created later with no keys",
+        why="With appendonly yes, the server does not load snapshots. If it has save rules, its next "
+        "snapshot will overwrite this file.",
+        do="keep a copy of the snapshot now:\n"
+        f"  {OldSnapshot(path, contents.find_unused_copy_path(snapshot.name)).backup_command}\n"
+        f"To go back to the snapshot, make sure that {precondition}, then run:\n"
+        f"  {legacy_formats.take_snapshot(contents, snapshot)}\n"
+        f"Data that was written after the snapshot is then kept in {contents.copy}",
+        now=True,
+    )
+
+
+def _damaged(files: DataFiles, problem: LoadRefusal, commands: Commands) -> Diagnosis:
+    repair = PLAIN.sturdis("repair", files.folder, "--dry-run")
+    if files.conversion:
+        repair = f"{files.conversion} && {repair}"
+    evidence = f"{problem.what}. {capitalized(problem.why)} ({problem.code})"
+    if files.is_live:
+        return Diagnosis(
+            id="aof.damaged",
+            severity=Severity.SERIOUS,
+            what="do not restart: the running server's append-only file is damaged",
+            seen=evidence,
+            why="The server does not read this file while it runs, so the data in memory is intact. "
+            "But the next start would fail, and later writes would exist only in the part of the "
+            "file after the damage. Zero bytes in the middle of the file are typical of a disk "
+            "that filled up and then had space again.",
+            do="rewrite the append-only file from memory now, before any restart. No data is lost:\n"
+            f"  {commands.redis('bgrewriteaof')}\n"
+            f"If the server has already stopped, see what can be recovered:\n  {repair}",
+        )
+    return Diagnosis(
+        id="aof.damaged",
+        severity=Severity.CRITICAL,
+        what="the append-only file is damaged",
+        seen=evidence,
+        why="A server will either refuse to load this file, or start and lose data. Running "
+        "redis-check-aof --fix would discard everything after the damage.",
+        do=f"see what can be recovered and what is lost:\n  {repair}",
+    )
+
+
+def _torn(files: DataFiles) -> Iterator[Diagnosis]:
+    if files.torn:
+        yield Diagnosis(
+            id="aof.torn",
+            severity=Severity.MINOR,
+            what="the append-only file ends in the middle of a write",
+            seen=files.torn,
+            why="The server was killed or lost power during a write. The incomplete write was never "
+            "fully acknowledged. The next start truncates it and saves the removed bytes in cut/.",
+            do="start the server, which truncates the incomplete write:\n"
+            f"  {PLAIN.sturdis('up', '--data', files.folder)}",
+        )
+
+
+def _wrong_bytes(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
+    if files.wrong_bytes:
+        rewrite = f"rewrite the append-only file:\n  {commands.redis('bgrewriteaof')}"
+        if not files.is_live:
+            start = PLAIN.sturdis("up", "--data", files.folder)
+            rewrite = f"start the server:\n  {start}\nThen, in another terminal, {rewrite}"
+        yield Diagnosis(
+            id="aof.wrong_byte",
+            severity=Severity.MINOR,
+            what="the append-only file has a corrupt byte between two values",
+            seen=", ".join(files.wrong_bytes),
+            why="Servers skip this byte and load all the data. But the corruption points to a faulty "
+            "disk, cable or memory, and a corrupt byte inside a value would not be detected.",
+            do=f"{rewrite}\nCheck the machine's system log for disk errors",
+        )
+
+
+def _stale(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
+    if files.stale:
+        paths = files.stale[:3]
+        advice = "the next start removes these files. To remove them now, "
+        if files.is_live:
+            advice += (
+                "first check that no rewrite is in progress:\n"
+                f"  {commands.redis('info', 'persistence')}\nThen "
+            )
+        yield Diagnosis(
+            id="aof.stale",
+            severity=Severity.MINOR,
+            what="interrupted rewrites left temporary files behind",
+            seen=f"{counted(len(files.stale), 'file')} ({human_bytes(files.stale_bytes)}): "
+            + ", ".join(paths),
+            why="Redis does not remove these files, and they take up disk space that the next rewrite "
+            "needs.",
+            do=f"{advice}run:\n  {shell_command('rm', *paths)}",
+        )

@@ -1,0 +1,442 @@
+"""Attribute a server's load to a queue and a BullMQ feature.
+
+INFO commandstats includes commands run by scripts, so the most time-consuming command identifies
+the feature. SLOWLOG or list lengths identify the queue.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import OTHERWISE, Diagnosis
+from sturdis.health.doctor.facts import Load, QueueSamples, ServerActivity, SlowCommand
+from sturdis.health.doctor.rules.advice import as_history, possible, queue_task, since, some
+from sturdis.model import replies
+from sturdis.model.bullmq.queues import WORKERS_WAIT_IN, Queue, holding
+from sturdis.model.commands import Commands
+from sturdis.model.report import Severity
+from sturdis.text.units import counted, lasting, printable
+
+
+class Feature(NamedTuple):
+    """A feature of BullMQ or Bull, and the Redis commands that it makes expensive."""
+
+    commands: tuple[str, ...]
+    states: tuple[str, ...]
+    """The cost grows with the jobs in these states."""
+    why: str
+    do: str
+    """The code change that avoids the cost."""
+
+
+FEATURES: Sequence[Feature] = (
+    Feature(
+        ("linsert", "lindex"), ("waiting", "paused"),
+        "Bull and BullMQ 1 to 3 scan the waiting list to insert a job with a priority.",
+        "add jobs without a priority, or upgrade to BullMQ 4 or later, which keeps prioritized "
+        "jobs in a sorted set",
+    ),
+    Feature(
+        ("lrem",), ("waiting", "paused", "active"),
+        "job.remove() and job.changePriority() search the waiting list on every call.",
+        "have the processor skip unwanted jobs instead of removing them, and reduce the backlog",
+    ),
+    Feature(
+        ("lpos", "lrange"), ("waiting", "paused", "active"),
+        "job.getState(), getJobs() and clean() read the waiting list. Dashboards often call them.",
+        "pass a start and end index to getJobs(), and listen for events instead of polling "
+        "getState()",
+    ),
+    Feature(
+        ("zrange", "zrevrange", "zrangebyscore", "hgetall"), ("completed", "failed", "delayed"),
+        "Methods such as getJobs() and clean() read every job in their range, including its data.",
+        "pass a start and end index to getJobs(), pass a limit to clean(), and keep fewer finished "
+        "jobs",
+    ),
+    Feature(
+        ("smembers", "sscan", "hscan"), ("waiting-children",),
+        "getDependencies() and getChildrenValues() read all children of a parent job.",
+        "call getDependenciesCount() instead, or give each parent fewer children",
+    ),
+    Feature(
+        ("hset", "hmset", "xadd", "xread", "publish"), (),
+        "Job data, results or progress values are large. Results and progress are also sent as "
+        "events.",
+        "store large values outside Redis, and put only a reference in the job",
+    ),
+    Feature(
+        ("keys",), (),
+        "KEYS scans every key on the server, including all jobs. Dashboards and cache libraries "
+        "often call it.",
+        "change the client that calls KEYS to use SCAN, configure it with the queue names, or stop "
+        "it",
+    ),
+    Feature(
+        ("client|list",), (),
+        "getWorkers() lists every connection to the server.",
+        "call getWorkers() less often",
+    ),
+)  # fmt: skip
+
+SCRIPT = Feature(
+    ("eval", "evalsha"), ("waiting", "paused", "delayed", "completed", "failed"),
+    "A single script is handling a large number of jobs, or one very large job. This happens with "
+    "clean() without a limit, drain(), obliterate() and getJobs(), and right after a retention "
+    "limit is lowered.",
+    "pass a limit of 1000 to clean(), pass a range to getJobs(), and store large values outside "
+    "Redis",
+)  # fmt: skip
+
+BUSY_SHARE = 0.25
+"""Fraction of one core at which the server counts as busy. Redis runs commands on one thread."""
+
+COSTLY_SHARE, LONG_LIST = 0.1, 1_000
+"""A lower CPU threshold, which applies if a command searches at least `LONG_LIST` jobs."""
+
+COSTLY_SECONDS = 0.0005
+"""Minimum mean duration of a costly command. O(1) commands take about a hundredth of this."""
+
+BLOCKED_SECONDS, REPEATED_SECONDS, REPEATED = 1.0, 0.25, 5
+"""SLOWLOG is reported for one entry of `BLOCKED_SECONDS`, or `REPEATED` entries of
+`REPEATED_SECONDS`."""
+
+RECENT_SECONDS = 600
+"""Older SLOWLOG entries are ignored."""
+
+QUIET_SECONDS = 120
+"""Time since the last SLOWLOG entry after which the problem is considered resolved."""
+
+SPINNING, SPINNING_EACH = 100, 10
+"""Empty fetches per second that count as busy polling, in total and per worker. A normal idle
+worker makes 0.2."""
+
+IDLE_COMMANDS = 50
+"""Minimum commands per second for a note on the cost of idle workers."""
+
+
+class Usage(NamedTuple):
+    """The call count and total duration, in seconds, of one command during the measurement."""
+
+    calls: int
+    seconds: float
+
+
+def usage(load: Load) -> dict[str, Usage]:
+    """Return the commands that were called during the measurement."""
+    by_command = {}
+    for field, value in load.after.items():
+        if field.startswith("cmdstat_"):
+            old, new = replies.parts(load.before.get(field, "")), replies.parts(value)
+            calls = replies.number(new, "calls") - replies.number(old, "calls")
+            usec = replies.number(new, "usec") - replies.number(old, "usec")
+            if calls > 0:
+                by_command[field.removeprefix("cmdstat_")] = Usage(calls, max(0, usec) / 1e6)
+    return by_command
+
+
+def cpu_share(load: Load) -> float:
+    """Return the fraction of one core that the server used, or 0 if not reported.
+
+    Command durations are not a substitute: they measure wall time, which also grows when the
+    machine is busy with other work.
+    """
+    try:
+        before, after = (
+            float(info["used_cpu_user"]) + float(info["used_cpu_sys"])
+            for info in (load.before, load.after)
+        )
+    except (KeyError, ValueError):
+        return 0.0
+    return max(0.0, after - before) / load.seconds
+
+
+def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis | str]:
+    """Yield a diagnosis for wasteful load, and a note for load that may be legitimate."""
+    load = activity.load
+    if (
+        load is None
+        or load.seconds <= 0
+        or not (activity.visible_queues or activity.queues_with_workers)
+    ):
+        return
+    costs = usage(load)
+    cause = (
+        _limiter_load(load, costs, activity)
+        or _spinning(load, costs, activity)
+        or _costly(load, costs, activity, commands)
+    )
+    yield from [cause] if cause else _explained(load, costs, activity)
+    for diagnosis in _blocking(load, activity, commands):
+        if not isinstance(cause, Diagnosis) or diagnosis.place != cause.place:
+            yield diagnosis
+
+
+def _defers_jobs(queue: QueueSamples) -> bool:
+    """Return whether a Bull or BullMQ 1-2 rate limiter is moving jobs to `delayed`."""
+    if queue.history and queue.history.limits.deferred:
+        return True
+    before, after = (sample.counts.get("delayed", 0) for sample in (queue.before, queue.after))
+    # A limiter with a groupKey has other keys, so only the moved jobs show it.
+    has_moved = after - before > queue.after.counter - queue.before.counter + SPINNING
+    return queue.after.is_bull and after > 0 and (queue.after.is_limited or has_moved)
+
+
+def _limiter_load(
+    load: Load, costs: Mapping[str, Usage], activity: ServerActivity
+) -> Diagnosis | str | None:
+    """Diagnose jobs that are fetched only to be delayed. Return a note if CPU usage is low."""
+    limited_queues = [queue for queue in activity.visible_queues if _defers_jobs(queue)]
+    # Every fetched job is removed from `active` with LREM, but only jobs that run are locked with
+    # SET.
+    fetched = min(_calls(costs, "lrem"), _calls(costs, "rpoplpush", *WORKERS_WAIT_IN))
+    deferred = fetched - _calls(costs, "set")
+    if not limited_queues or deferred < SPINNING * load.seconds or 2 * deferred < fetched:
+        return None
+    queue = max(limited_queues, key=lambda queue: queue.before.waiting - queue.after.waiting)
+    rate = sum(command.calls for command in costs.values()) / load.seconds
+    evidence = (
+        f"{queue.name}: the rate limiter is moving {deferred / load.seconds:,.0f} jobs per second "
+        f"to the delayed state. The server used {cpu_share(load):.0%} of a CPU core for "
+        f"{rate:,.0f} commands per second"
+    )
+    if cpu_share(load) < COSTLY_SHARE:
+        return evidence
+    return Diagnosis(
+        id="load.costly",
+        severity=Severity.SERIOUS,
+        what="a rate limiter is causing high server load",
+        seen=evidence,
+        why="This limiter does not pause the workers. They pick up every waiting job as fast as they "
+        "can, only to delay it, and every worker is notified of each delayed job.",
+        do="add jobs in smaller batches, or upgrade to BullMQ 3 or later, where rate-limited jobs "
+        "stay in the waiting state\n"
+        "Run only as many workers as the allowed rate needs. Extra workers only add load",
+    ).with_queue(queue.queue)
+
+
+def _calls(costs: Mapping[str, Usage], *names: str) -> int:
+    return sum(costs[name].calls for name in names if name in costs)
+
+
+def _moves(costs: Mapping[str, Usage]) -> int:
+    """Estimate how many jobs were added (INCR of the ID) or finished (LREM from `active`)."""
+    return _calls(costs, "incr", "lrem")
+
+
+def _readers(activity: ServerActivity) -> int:
+    return sum(client.has_fetched for client in activity.visible_clients)
+
+
+def _restless(activity: ServerActivity) -> list[Queue]:
+    """Return the queues with a worker whose current read is less than a second old."""
+    return [
+        queue
+        for queue in activity.queues_with_workers
+        if any(worker.has_fetched and not worker.idle for worker in activity.get_workers(queue))
+    ]
+
+
+def _spinning(load: Load, costs: Mapping[str, Usage], activity: ServerActivity) -> Diagnosis | None:
+    fetches = max(_calls(costs, "rpoplpush"), _calls(costs, *WORKERS_WAIT_IN))
+    rate, readers = fetches / load.seconds, _readers(activity)
+    if not readers or rate < max(SPINNING, SPINNING_EACH * readers) or 20 * _moves(costs) > fetches:
+        return None
+    polling_queues = _restless(activity)
+    causes = (
+        "drainDelay is very small (the unit is seconds)",
+        "the application calls getNextJob() in a loop",
+        "a worker's clock is ahead, or incompatible library versions share the queue",
+    )
+    diagnosis = Diagnosis(
+        id="load.polling",
+        severity=Severity.SERIOUS if cpu_share(load) >= BUSY_SHARE else Severity.MINOR,
+        what="workers are polling for jobs in a tight loop",
+        seen=f"{rate:.0f} requests per second found no job, and the server used {cpu_share(load):.0%} "
+        f"of a CPU core. The workers of {some(map(str, polling_queues)) or 'at least one queue'} wait "
+        "less than a second between requests",
+        why="An idle worker normally polls every 5s, because a new job wakes it immediately.\n"
+        f"{possible(causes)}",
+        do="remove the drainDelay option, or set it to 5 or more\n"
+        f"{OTHERWISE}\n"
+        "Synchronize the workers' clocks, and run the same library version everywhere",
+    )
+    return diagnosis.with_queue(polling_queues[0]) if len(polling_queues) == 1 else diagnosis
+
+
+def _costly(
+    load: Load, costs: Mapping[str, Usage], activity: ServerActivity, commands: Commands
+) -> Diagnosis | None:
+    """Return a diagnosis if one slow command accounts for much of the server's CPU time."""
+    candidates = [
+        (name, feature) for feature in FEATURES for name in feature.commands if name in costs
+    ]
+    if not candidates:
+        return None
+    name, feature = max(candidates, key=lambda pair: costs[pair[0]].seconds)
+    share, longest_queue = cpu_share(load), _longest(feature, activity)
+    calls, seconds = costs[name]
+    cpu_seconds = share * load.seconds
+    if longest_queue:  # Returning the list takes a script several times longer.
+        is_cause = share >= COSTLY_SHARE and seconds >= cpu_seconds / 10
+    else:
+        is_cause = share >= BUSY_SHARE and seconds >= cpu_seconds / 2
+    if not is_cause or calls < REPEATED or seconds / calls < COSTLY_SECONDS:
+        return None
+    evidence = (
+        f"the server used {share:.0%} of a CPU core. {name.upper()} ran "
+        f"{calls / load.seconds:.0f} times per second, taking {1000 * seconds / calls:.1f}ms per "
+        "call"
+    )
+    slow_entries = [
+        entry for entry in load.slow if entry.command == name and entry.age < RECENT_SECONDS
+    ]
+    queue = next(filter(None, (_queue_of(entry, activity) for entry in slow_entries)), None)
+    if queue is not None:
+        evidence += f". The slow log shows calls on keys of {queue}"
+    elif longest_queue:
+        queue = longest_queue.queue
+        evidence += (
+            f". The calls are probably for {queue}, which has {_jobs(feature, longest_queue):,} jobs to "
+            "search"
+        )
+    return _diagnosis(
+        what="expensive commands are causing high server load",
+        evidence=evidence,
+        feature=feature,
+        queue=queue,
+        commands=commands,
+    )
+
+
+def _jobs(feature: Feature, queue: QueueSamples) -> int:
+    return sum(queue.after.counts.get(state, 0) for state in feature.states)
+
+
+def _longest(feature: Feature, activity: ServerActivity) -> QueueSamples | None:
+    queues = [queue for queue in activity.visible_queues if _jobs(feature, queue) >= LONG_LIST]
+    return max(queues, key=lambda queue: _jobs(feature, queue), default=None)
+
+
+def _queue_of(entry: SlowCommand, activity: ServerActivity) -> Queue | None:
+    """Return the queue of an entry's key. SLOWLOG does not record the database."""
+    bases = {queue.base for queue in holding(entry.key.encode())}
+    return next(
+        (queue.queue for queue in activity.visible_queues if queue.queue.base in bases), None
+    )
+
+
+def _diagnosis(
+    what: str, evidence: str, feature: Feature, queue: Queue | None, commands: Commands
+) -> Diagnosis:
+    why = (
+        f"{feature.why} While these commands run, all other clients are blocked, and job locks "
+        "may expire."
+    )
+    advice = feature.do
+    if "waiting" in feature.states and feature is not SCRIPT:
+        advice += (
+            "\nRun more workers until the backlog is small, because the cost grows with the backlog"
+        )
+    if queue is not None:
+        advice += (
+            "\nCheck how many jobs the queue has in each state:\n"
+            f"  {queue_task(commands, 'show', queue)}"
+        )
+    diagnosis = Diagnosis(
+        id="load.costly", severity=Severity.SERIOUS, what=what, seen=evidence, why=why, do=advice
+    )
+    return diagnosis if queue is None else diagnosis.with_queue(queue)
+
+
+def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for KEYS and for each queue whose commands blocked the server."""
+    by_queue: dict[Queue | None, list[SlowCommand]] = {}
+    for entry in load.slow:
+        is_known = any(entry.command in feature.commands for feature in (*FEATURES, SCRIPT))
+        if is_known and entry.age < RECENT_SECONDS and entry.seconds >= REPEATED_SECONDS:
+            queue = None if entry.command == "keys" else _queue_of(entry, activity)
+            if queue or entry.command == "keys":
+                by_queue.setdefault(queue, []).append(entry)
+    for queue, entries in by_queue.items():
+        worst = max(entries, key=lambda entry: entry.seconds)
+        if worst.seconds < BLOCKED_SECONDS and len(entries) < REPEATED:
+            continue
+        # A command run by a script has its own, more specific entry.
+        names = {entry.command for entry in entries if 2 * entry.seconds >= worst.seconds}
+        feature = next(
+            (feature for feature in FEATURES if names.intersection(feature.commands)), SCRIPT
+        )
+        evidence = (
+            f"{f'{queue}: ' if queue else ''}{counted(len(entries), 'slow command')}, most "
+            f"recently {lasting(entries[0].age)} ago. The slowest was "
+            f"{printable(worst.command.upper())} from {printable(worst.host) or 'a script'}, "
+            f"which took {worst.seconds:.1f}s"
+        )
+        diagnosis = _diagnosis(
+            what="slow commands are blocking the server",
+            evidence=evidence,
+            feature=feature,
+            queue=queue,
+            commands=commands,
+        )
+        # Treat recurring commands as resolved only after a pause as long as the whole series.
+        if entries[0].age > max(QUIET_SECONDS, entries[-1].age - entries[0].age):
+            diagnosis = as_history(diagnosis, "slow commands blocked the server earlier")
+        yield replace(diagnosis, since=since(activity, entries[-1].age))
+
+
+def _explained(load: Load, costs: Mapping[str, Usage], activity: ServerActivity) -> Iterator[str]:
+    """Yield a note about possibly intentional load from jobs, polling or idle workers."""
+    share = cpu_share(load)
+    info_calls = _calls(costs, "info")
+    rate = (sum(command.calls for command in costs.values()) - info_calls) / load.seconds
+    # Each read of an idle worker is followed by a script of about ten commands.
+    is_polling = 20 * _calls(costs, *WORKERS_WAIT_IN) >= rate * load.seconds
+    if share >= BUSY_SHARE:
+        top_commands = sorted(
+            costs.keys() - set(SCRIPT.commands), key=lambda name: -costs[name].seconds
+        )
+        evidence = f"the server used {share:.0%} of a CPU core for {rate:,.0f} commands per second"
+        added_by_queue = {
+            queue.name: queue.after.counter - queue.before.counter
+            for queue in activity.visible_queues
+        }
+        added = sum(max(0, jobs) for jobs in added_by_queue.values())
+        if 100 * _moves(costs) < rate * load.seconds:
+            top = ", ".join(name.upper() for name in top_commands[:3])
+            yield (
+                f"{evidence} (mostly {printable(top)}), but few jobs were added or finished. "
+                "Either a client is polling with calls such as getJobCounts(), getJobs() or "
+                "getState(), or another application is using the server"
+            )
+        elif added:
+            name = max(added_by_queue, key=added_by_queue.__getitem__)
+            yield f"{evidence}. {added_by_queue[name] / added:.0%} of the new jobs were added to {name}"
+        elif busy_queues := [
+            queue.name for queue in activity.visible_queues if queue.after.counts.get("active")
+        ]:
+            yield f"{evidence}. Workers are processing jobs in {some(busy_queues)}"
+    elif is_polling and rate >= IDLE_COMMANDS and not _moves(costs):
+        yield _idle_note(rate, _calls(costs, *WORKERS_WAIT_IN) / load.seconds, activity)
+
+
+def _idle_note(commands: float, reads: float, activity: ServerActivity) -> str:
+    """Describe the cost of idle workers, given commands and blocking reads per second."""
+    daily = round(commands * 86_400, -5)
+    evidence = (
+        "no jobs were added or finished during the sample, but idle workers generate about "
+        f"{daily:,.0f} commands per day"
+    )
+    if reads > 2 * _readers(activity) and (polling_queues := _restless(activity)):
+        return (
+            f"{evidence}. The workers of {some(map(str, polling_queues))} poll {reads:.0f} times per "
+            "second.\n"
+            "Set their drainDelay to 5 or more (the unit is seconds). This does not delay jobs, "
+            "because a new job wakes a worker immediately"
+        )
+    return (
+        f"{evidence}. Every Worker instance adds to this number.\n"
+        "To reduce it, increase drainDelay and stalledInterval, or run fewer workers with a "
+        "higher concurrency"
+    )

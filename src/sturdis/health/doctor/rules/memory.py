@@ -1,0 +1,243 @@
+"""Finds what uses a server's memory, and what can be deleted safely."""
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.clients import of_connections
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import ServerActivity
+from sturdis.health.doctor.rules import abandoned
+from sturdis.health.doctor.rules.advice import queue_task
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.queues import MemoryShare, Queue
+from sturdis.model.commands import Commands
+from sturdis.model.replies import counted_memory
+from sturdis.model.report import Severity
+from sturdis.text.units import capitalized, human_bytes
+
+SHOWN = 6
+"""Maximum number of memory consumers listed in a finding."""
+
+FRAGMENTED = 1.5
+"""Minimum ratio of RSS to used memory that is reported; activedefrag begins at 1.1."""
+
+FRAGMENTED_BYTES = 256 << 20
+"""Minimum excess of RSS over used memory, since small servers always look fragmented."""
+
+BUFFERS_PERCENT = 10
+"""Minimum client buffer size to report, as a percentage of maxmemory."""
+
+BUFFERS_BYTES = 32 << 20
+
+WORTH_CLEANING = 1 << 20
+"""Minimum size in bytes of jobs or events for which a cleanup is suggested."""
+
+GROWN_BYTES = 32 << 20
+"""Size of a queue's finished jobs or events at which a retention limit is advised early."""
+
+DELETABLE = ("completed", "events")
+"""Parts of a queue that `doctor --free-memory` deletes."""
+
+RETENTION = {"completed": "removeOnComplete", "failed": "removeOnFail"}
+
+KEPT_JOBS = 1_000
+"""The highest retention count to suggest for finished jobs or events."""
+
+FULL_PERCENT = 95
+"""Percentage of maxmemory at which writes are rejected or about to be."""
+
+
+def is_full(activity: ServerActivity) -> bool:
+    """Return whether memory is full: a worker that starts now cannot fetch jobs."""
+    limit = activity.get_info_number("maxmemory")
+    return bool(limit) and 100 * counted_memory(activity.after) >= FULL_PERCENT * limit
+
+
+def used(activity: ServerActivity) -> str:
+    """Describe how much of maxmemory is in use: `38.2 MiB of 38.4 MiB`."""
+    used_bytes = counted_memory(activity.after)
+    return f"{human_bytes(used_bytes)} of {human_bytes(activity.get_info_number('maxmemory'))}"
+
+
+def deletable(shares: Sequence[MemoryShare]) -> list[tuple[Queue, MemoryShare]]:
+    """Return (queue, usage) pairs for data that is safe to delete, largest first."""
+    parts = [
+        (share.queue, share)
+        for share in shares
+        if share.queue and share.kind in DELETABLE and share.size >= WORTH_CLEANING
+    ]
+    return sorted(parts, key=lambda part: -part[1].size)
+
+
+def with_shares(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
+    """Append the largest memory consumers to a diagnosis's evidence."""
+    buffers = human_bytes(activity.get_info_number("mem_clients_normal"))
+    ratio = activity.after.get("mem_fragmentation_ratio", "?")
+    lines = [diagnosis.seen, *map(_line, _largest(activity)[:SHOWN])]
+    lines += (f"client buffers: {buffers}", f"fragmentation ratio: {ratio}", activity.skipped)
+    return replace(diagnosis, seen="\n".join(filter(None, lines)))
+
+
+def with_retention(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
+    """Append retention advice, since maxmemory alone only turns growth into refused writes."""
+    large_shares = [share for share in _largest(activity)[:SHOWN] if share.size >= GROWN_BYTES]
+    steps = (step for share in large_shares for step in _stop_growth(share, activity))
+    return replace(diagnosis, do=_advice((diagnosis.do, *steps)))
+
+
+def with_cleanup(
+    diagnosis: Diagnosis, activity: ServerActivity, commands: Commands, more: str
+) -> Diagnosis:
+    """Replace the advice with steps that safely free memory, most effective first.
+
+    Args:
+        diagnosis: The finding that memory is full.
+        activity: The server's activity.
+        commands: Builds the command lines that messages suggest for the server.
+        more: Advice on raising the server's memory limit.
+    """
+    largest = _largest(activity)
+    steps = [more]
+    if deletable(largest):
+        free = commands.sturdis("doctor", "--free-memory")
+        steps.insert(0, f"delete completed jobs and old events (asks for confirmation):\n  {free}")
+    large_shares = [share for share in largest[:SHOWN] if share.size >= WORTH_CLEANING]
+    steps[-1:-1] = (step for share in large_shares for step in _reclaim(share, commands))
+    if abandoned.unused_queues(activity):
+        steps.append("remove the queues that are no longer used (see the queues.abandoned finding)")
+        # Keys of queues skipped due to the time limit are counted as non-queue keys.
+        large_shares = [
+            share for share in large_shares if share.queue or not activity.coverage.unread
+        ]
+    steps += (step for share in large_shares for step in _keep(share, commands))
+    steps += (step for share in large_shares for step in _stop_growth(share, activity))
+    return replace(diagnosis, do=_advice(steps))
+
+
+def _advice(steps: Sequence[str]) -> str:
+    first, *others = dict.fromkeys(steps)
+    return "\n".join((first, *map(capitalized, others)))
+
+
+def diagnose_memory(
+    activity: ServerActivity, commands: Commands, *, is_managed: bool = False
+) -> Iterator[Diagnosis]:
+    """Yield a diagnosis for fragmentation, and one for client buffers."""
+    yield from _fragmented(activity, commands, is_managed=is_managed)
+    yield from _buffers(activity, commands)
+
+
+def _largest(activity: ServerActivity) -> list[MemoryShare]:
+    shares = activity.memory if isinstance(activity.memory, Sequence) else ()
+    return sorted((share for share in shares if share.size), key=lambda share: -share.size)
+
+
+def _line(share: MemoryShare) -> str:
+    error = f" ± {human_bytes(share.error)}" if share.error else ""
+    return f"{share.what} ({share.count:,}): {human_bytes(share.size)}{error}"
+
+
+def _reclaim(share: MemoryShare, commands: Commands) -> Iterator[str]:
+    """Yield advice for leaked or unrecognized keys under a queue's prefix."""
+    if share.queue is None:
+        return
+    if share.kind.startswith("leak."):
+        repair = queue_task(commands, "repair", share.queue)
+        yield (
+            f"save the leaked keys to a file and delete them (asks for confirmation):\n  {repair}"
+        )
+    elif share.kind in (Kind.UNKNOWN_KEYS.value, Kind.JOB_LOST.value, Kind.UNPROVEN.value):
+        yield f"list the {share.what}:\n  {queue_task(commands, 'check', share.queue)}"
+
+
+def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
+    """Yield advice for failed jobs and keys outside queues, which the user may still need."""
+    if share.queue is None:
+        yield (
+            "set an expiry (SET … EX) on keys that do not belong to a queue, or move them to "
+            "another server"
+        )
+    elif share.kind == "failed" and share.children:
+        yield (
+            f"do not delete the {share.what}. The sample includes children of flows "
+            f"({share.children}), and their parents would continue without them"
+        )
+    elif share.kind == "failed":
+        clean = queue_task(commands, "clean", share.queue, "--keep-failed", "1h")
+        yield (
+            f"save the {share.what} to a file and delete them, except for jobs that a flow is "
+            "waiting for:\n"
+            f"  {clean}"
+        )
+
+
+def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
+    """Yield advice that keeps these jobs or events from filling the memory again."""
+    if share.queue is None:
+        return
+    purpose = f"to stop the {share.what} from filling memory"
+    limit = max(1, min(KEPT_JOBS, share.count // 10))  # a thousand large jobs may not fit
+    if share.kind in RETENTION:
+        queues = activity.visible_queues
+        if any(queue.queue == share.queue and queue.after.is_bull for queue in queues):
+            yield f"{purpose}, set `{RETENTION[share.kind]}: {limit}` in the job options"
+        else:
+            yield f"{purpose}, set `{RETENTION[share.kind]}: {{count: {limit}}}` in the worker options"
+    elif share.kind == "events" and of_connections(activity.script_clients) == "python":
+        yield f"{purpose}, return smaller results from jobs, or call queue.trimEvents({limit})"
+    elif share.kind == "events":
+        yield (
+            f"{purpose}, return smaller results from jobs, or set `streams: "
+            f"{{events: {{maxLen: {limit}}}}}` on every Queue instance"
+        )
+    elif share.kind in ("waiting", "prioritized"):
+        yield (
+            f"after you free memory, run more workers for {share.queue}. Otherwise the backlog "
+            "will build up again"
+        )
+
+
+def _fragmented(
+    activity: ServerActivity, commands: Commands, *, is_managed: bool
+) -> Iterator[Diagnosis]:
+    used, resident = (
+        activity.get_info_number("used_memory"),
+        activity.get_info_number("used_memory_rss"),
+    )
+    if not used or resident - used < FRAGMENTED_BYTES or resident / used < FRAGMENTED:
+        return
+    defragment = "If the server uses jemalloc, turn on "
+    if is_managed:
+        defragment += "activedefrag in your provider's console or the server's configuration"
+    else:
+        enable = commands.redis("config", "set", "activedefrag", "yes")
+        defragment += f"active defragmentation:\n  {enable}"
+    yield Diagnosis(
+        id="memory.fragmented",
+        severity=Severity.MINOR,
+        what="memory fragmentation is high",
+        seen=f"the process holds {human_bytes(resident)} of resident memory, but uses only "
+        f"{human_bytes(used)}",
+        why="The kernel counts resident memory, so the container may reach its memory limit before "
+        "Redis reaches maxmemory.",
+        do=f"release unused memory:\n  {commands.redis('memory', 'purge')}\n{defragment}",
+    )
+
+
+def _buffers(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    size = activity.get_info_number("mem_clients_normal")
+    limit = activity.get_info_number("maxmemory")
+    if size < BUFFERS_BYTES or (limit and 100 * size < BUFFERS_PERCENT * limit):
+        return
+    yield Diagnosis(
+        id="memory.buffers",
+        severity=Severity.SERIOUS,
+        what="client buffers are using a lot of memory",
+        seen=f"client buffers use {human_bytes(size)} (maxmemory is "
+        f"{human_bytes(limit) if limit else 'not set'})",
+        why="Client buffers count toward maxmemory, so replies that clients have not read leave "
+        "less memory for jobs.",
+        do="find the clients with the highest tot-mem and omem values:\n"
+        f"  {commands.redis('client', 'list')}",
+    )

@@ -1,0 +1,512 @@
+"""Diagnoses Kubernetes nodes that stopped reporting, and plans marking one as out of service."""
+
+import difflib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes import longhorn
+from sturdis.access.kubernetes.rbac import Right
+from sturdis.errors import ClusterError
+from sturdis.health.doctor.clients import library_of
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import DeploymentFacts, QueueSamples, ServerActivity
+from sturdis.health.doctor.outline import Outline
+from sturdis.health.doctor.rules.advice import possible, some
+from sturdis.health.doctor.rules.workers import RECONNECT_SECONDS
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.manifests import NODE, POD, STATEFUL_SET, Manifest, is_ready, readiness
+from sturdis.model.report import Severity
+from sturdis.text.units import capitalized, counted, lasting
+
+OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
+"""Taint key that marks a node as powered off (non-graceful node shutdown).
+
+Kubernetes then moves the node's pods and detaches its volumes."""
+
+TWO_WRITERS = (
+    "A person has to confirm that the node is powered off. If the node has only lost its "
+    "network, its server is still writing, and starting a second server on the same volume would "
+    "lose acknowledged jobs (see docs/decisions/kubernetes.md#lost-nodes)."
+)
+
+CHECK_MACHINE = (
+    "check whether the machine is powered off: in person, through its management interface "
+    "(IPMI), or in the provider's console"
+)
+
+
+def is_silent(node: Manifest) -> bool:
+    """Return whether a node has stopped reporting, as opposed to reporting a problem."""
+    return bool(readiness(node).get("status", "Unknown") == "Unknown")
+
+
+def is_declared(node: Manifest) -> bool:
+    """Return whether a node has the out-of-service taint."""
+    return any(taint["key"] == OUT_OF_SERVICE for taint in taints(node))
+
+
+def is_attached(attachments: Sequence[Manifest], node: str) -> bool:
+    """Return whether a volume is attached to the given node."""
+    return any(attachment["spec"].get("nodeName") == node for attachment in attachments)
+
+
+def taints(node: Manifest) -> list[Manifest]:
+    """Return the taints of a node."""
+    return list(node["spec"].get("taints") or ())
+
+
+def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Yield the problems of Kubernetes nodes, starting with the node of the server's pod."""
+    node = deployment.node
+    reported_nodes = set()
+    if isinstance(node, dict) and not is_ready(node):
+        reported_nodes.add(node["metadata"]["name"])
+        yield _silent(deployment, node) if is_silent(node) else _unwell(node)
+    if deployment.kubelet_error and deployment.state.pod:
+        yield _unreachable(deployment, deployment.state.pod["spec"].get("nodeName", ""))
+    for other in deployment.stranded:
+        if isinstance(other.node, dict) and other.node["metadata"]["name"] not in reported_nodes:
+            reported_nodes.add(other.node["metadata"]["name"])
+            # After a failover, another pod serves the jobs and only a replica is missing.
+            is_served = not isinstance(deployment.server, Unseen)
+            diagnosis = _silent(other, other.node)
+            yield replace(diagnosis, severity=Severity.SERIOUS, now=not is_served)
+    for tainted_node in deployment.declared:
+        if is_ready(tainted_node):
+            yield _returned(deployment, tainted_node["metadata"]["name"])
+
+
+HANG_SECONDS = 1000
+"""How long Linux retransmits to an unresponsive peer before giving up, plus a margin."""
+
+NOTICE_SECONDS = 90
+"""Longest time from a crash until Kubernetes marks the node as not ready, with some tolerance."""
+
+
+def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if workers have been inactive since a node was lost.
+
+    The queues may be empty, because producers hang on their dead connections too.
+    """
+    activity = deployment.activity
+    if isinstance(activity, Unseen) or activity.nameless_workers:
+        return
+    if isinstance(activity.queues, Unseen) or isinstance(activity.clients, Unseen):
+        return
+    for node in deployment.silent_nodes:
+        down_seconds = _silent_seconds(deployment, node)
+        if down_seconds is None or down_seconds > HANG_SECONDS:
+            continue
+        hung_queues = [queue for queue in activity.queues if _hangs(queue, activity, down_seconds)]
+        if hung_queues:
+            yield _hung(node["metadata"]["name"], down_seconds, hung_queues, activity)
+            return
+
+
+def _hangs(queue: QueueSamples, activity: ServerActivity, down_seconds: float) -> bool:
+    """Return whether the queue's work stopped just before the node became not ready.
+
+    A worker in CLIENT LIST may still hang: BullMQ reopens its named, blocking connection, but not
+    its connection for scripts.
+    """
+    history = queue.history
+    if history is None or history.last_activity_age is None:
+        return False
+    has_checked = history.checked is not None and history.checked < down_seconds
+    if has_checked or any(worker.is_blocked for worker in activity.get_workers(queue.queue)):
+        return False
+    return down_seconds <= history.last_activity_age <= down_seconds + NOTICE_SECONDS
+
+
+def _hung(
+    node: str, down_seconds: float, queues: Sequence[QueueSamples], activity: ServerActivity
+) -> Diagnosis:
+    names = some(queue.name for queue in queues)
+    evidence = (
+        f"jobs in {names} were being processed until {node} stopped responding {lasting(down_seconds)} "
+        "ago. No worker is waiting for jobs or checking for stalled jobs now"
+    )
+    severity, advice = (
+        Severity.CRITICAL,
+        "restart the workers and the producers. The jobs are intact",
+    )
+    if (uptime := activity.get_info_number("uptime_in_seconds")) <= RECONNECT_SECONDS:
+        evidence += f". The server started {uptime}s ago"
+        severity, advice = (
+            Severity.SERIOUS,
+            f"if they have not reconnected within {RECONNECT_SECONDS}s, {advice}",
+        )
+    return Diagnosis(
+        id="clients.hung",
+        severity=severity,
+        what=f"workers have not reconnected since node {node} went down",
+        seen=evidence,
+        why=(
+            "Unless the workers were running on that node, they are still waiting on their old "
+            "connections to it. A crashed node does not close its connections, so workers and "
+            "producers hang for up to 15 minutes without logging an error."
+        ),
+        do=f"{advice}\nTo prevent this in the future, set proxy.everyNode: true in sturdis.yaml\n"
+        + library_of(queues[0], activity).format_option_advice("dead_connections"),
+    )
+
+
+def _silent_seconds(deployment: DeploymentFacts, node: Manifest) -> float | None:
+    transition_time = readiness(node).get("lastTransitionTime")
+    return (
+        (deployment.now - datetime.fromisoformat(transition_time)).total_seconds()
+        if transition_time
+        else None
+    )
+
+
+def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
+    name, pod = node["metadata"]["name"], _pod_name(deployment)
+    if deployment.answers is True:
+        return Diagnosis(
+            id="node.kubelet",
+            severity=Severity.SERIOUS,
+            what=f"node {name} has stopped reporting, but pod {pod} on it still responds",
+            seen=f"{silent_since(deployment, node)}. The pod responds through the API server",
+            why=(
+                "The machine is running, but its kubelet is down or cannot reach the API server. "
+                "If the pod exits, it will not be restarted. The Service may also have stopped "
+                "routing traffic to the pod."
+            ),
+            do=f"restart the kubelet on {name}. Do not mark the node as powered off",
+        )
+    what = f"node {name} has stopped reporting, and pod {pod} is stuck on it"
+    move_command = deployment.commands.sturdis("doctor", "--node-is-off", name)
+    evidence = _evidence(deployment, node)
+    if is_declared(node):
+        return Diagnosis(
+            id="node.silent",
+            severity=Severity.CRITICAL,
+            what=what,
+            seen=f"{evidence}. The node is marked as powered off",
+            why="The node has the out-of-service taint, but the pod has not been moved yet.",
+            do=f"finish moving the pod, and wait until it is ready:\n  {move_command}",
+        )
+    why = "Kubernetes does not move the pod automatically."
+    if deployment.state.pod and deployment.state.pod["metadata"].get("deletionTimestamp"):
+        why = (
+            "Kubernetes has evicted the pod, but does not replace it automatically. Longhorn "
+            f"replaces it within a minute if its {longhorn.POLICY} setting allows that."
+        )
+    return Diagnosis(
+        id="node.silent",
+        severity=Severity.CRITICAL,
+        what=what,
+        seen=evidence,
+        why=f"{why} {TWO_WRITERS}",
+        do=f"{CHECK_MACHINE}\nOnly if it is powered off, move the pod to another node:\n  {move_command}\n"
+        "If the machine is running, fix its network instead. The pod then continues on that node",
+    )
+
+
+def _evidence(deployment: DeploymentFacts, node: Manifest) -> str:
+    details = [silent_since(deployment, node), stuck_pod(deployment), attached_volume(deployment)]
+    if isinstance(deployment.answers, Unseen):
+        details.append(
+            f"could not check whether the pod still responds: {deployment.answers.reason}"
+        )
+    return ". ".join((details[0], *map(capitalized, details[1:])))
+
+
+def _unreachable(deployment: DeploymentFacts, name: str) -> Diagnosis:
+    causes = (
+        "the node has just crashed, which Kubernetes takes 40 to 50s to notice",
+        "only the node's kubelet is down or unreachable, and the server is still running",
+    )
+    return Diagnosis(
+        id="node.unreachable",
+        severity=Severity.SERIOUS,
+        what=f"node {name} is not responding, so pod {_pod_name(deployment)} cannot be checked",
+        seen=f"the API server responds, but cannot reach the node's kubelet: {deployment.kubelet_error}",
+        why=possible(causes),
+        do=f"{CHECK_MACHINE}\nCheck again in a minute. If the node has stopped reporting by then, "
+        f"this shows how to move the pod:\n  {deployment.commands.sturdis('doctor')}\n"
+        "If the node is still reporting, allow traffic from the API server to its kubelet "
+        "(port 10250)",
+    )
+
+
+def _unwell(node: Manifest) -> Diagnosis:
+    name, condition = node["metadata"]["name"], readiness(node)
+    return Diagnosis(
+        id="node.unwell",
+        severity=Severity.SERIOUS,
+        what=f"node {name} reports that it is not ready",
+        seen=(
+            f"not ready since {condition.get('lastTransitionTime')} ({condition.get('reason')}): "
+            f"{condition.get('message')}"
+        ),
+        why="The kubelet is still reporting, so the machine is up. Its pods may still be running.",
+        do=f"fix the problem that {name} reports. Check its container runtime, disk and network",
+    )
+
+
+def _returned(deployment: DeploymentFacts, name: str) -> Diagnosis:
+    return Diagnosis(
+        id="node.returned",
+        severity=Severity.MINOR,
+        what=f"node {name} is back online, but is still marked as powered off",
+        seen=f"the node is Ready, and has the taint {OUT_OF_SERVICE}",
+        why="No pods can run on the node until the taint is removed.",
+        do=f"remove the taint:\n  {deployment.commands.sturdis('doctor', '--node-returned', name)}",
+    )
+
+
+def silent_since(deployment: DeploymentFacts, node: Manifest) -> str:
+    """Describe how long a node has been unresponsive and when it last sent a heartbeat."""
+    condition = readiness(node)
+    transition_time, seconds = (
+        condition.get("lastTransitionTime"),
+        _silent_seconds(deployment, node),
+    )
+    if seconds is None:
+        return "the node has never reported its status"
+    last, message = condition.get("lastHeartbeatTime", "never"), condition.get("message", "")
+    reason = f": {message.removesuffix('.')}" if message else ""
+    return f"not ready for {lasting(seconds)} (since {transition_time}){reason}. Last heartbeat: {last}"
+
+
+def stuck_pod(deployment: DeploymentFacts) -> str:
+    """Describe the reported status of a pod on an unresponsive node."""
+    pod = deployment.state.pod
+    if pod is None:
+        return "the pod no longer exists"
+    deleted_at = pod["metadata"].get("deletionTimestamp")
+    status = (
+        f"has been Terminating since {deleted_at}" if deleted_at else "is still shown as running"
+    )
+    return f"pod {_pod_name(deployment)} {status}"
+
+
+def attached_volume(deployment: DeploymentFacts) -> str:
+    """Describe the pod's volume and where it is attached."""
+    claim = deployment.state.claim
+    name = ((claim or {}).get("spec") or {}).get("volumeName")
+    if not name:
+        return "the pod has no volume"
+    if isinstance(deployment.attached, Unseen):
+        return f"could not check where volume {name} is attached: {deployment.attached.reason}"
+    nodes = [attachment["spec"]["nodeName"] for attachment in deployment.attached]
+    if not nodes:
+        return f"no storage driver reports volume {name} as attached"
+    return f"volume {name} is attached to {', '.join(nodes)}"
+
+
+TAINT = {"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"}
+"""The taint that the Kubernetes docs specify for a non-graceful node shutdown."""
+
+SPELLED = f"{TAINT['key']}={TAINT['value']}:{TAINT['effect']}"
+
+
+@dataclass(frozen=True)
+class NamedNode:
+    """The node that the user specified."""
+
+    name: str
+    node: Manifest | None
+    """The Node object; None if the cluster has no node of that name."""
+    names: Sequence[str] = ()
+    """The names of all nodes, for a suggestion; filled only if `node` is None."""
+    pods: int | Unseen = 0
+    """The number of pods on the node, across all namespaces."""
+
+
+@dataclass(frozen=True)
+class NodeOffPlan:
+    """The plan for `--node-is-off`."""
+
+    node: str
+    target: str
+    is_declared: bool
+    """Whether the node already has the out-of-service taint."""
+    pod_name: str
+    pod_uid: str | None
+    """The UID of the pod to delete; None if the pod is not on that node."""
+    evidence: str
+    pods: int | Unseen
+    seconds: float
+    """Seconds to wait for the pod to become ready on another node."""
+    commands: Commands
+    warnings: Sequence[str] = ()
+    clients: str = ""
+    """Advice for clients once the pod is ready, or empty if they recover automatically."""
+
+    @property
+    def retry_command(self) -> str:
+        """The command that repeats or resumes this plan."""
+        return self.commands.sturdis("doctor", "--node-is-off", self.node)
+
+    @property
+    def outline(self) -> Outline:
+        """The summary to display before asking for confirmation."""
+        pods = "pods" if isinstance(self.pods, Unseen) else counted(self.pods, "pod")
+        taint = (
+            f"Add the taint {SPELLED} to node {self.node}. This evicts the node's {pods}, "
+            "including pods of other deployments."
+        )
+        if self.is_declared:
+            taint = f"Keep the taint {SPELLED}, which node {self.node} already has."
+        pod = f"Delete pod {self.pod_name} without waiting for its node."
+        if self.pod_uid is None:
+            pod = f"Keep pod {self.pod_name}, because it is not on that node."
+        wait = f"Wait up to {self.seconds:.0f}s for the pod to be ready on another node."
+        warning = (
+            "Only you can confirm that the node is powered off. If its server is still running, "
+            "two servers will write to the same volume, and acknowledged jobs will be lost."
+        )
+        title = f"Plan: move {self.target} off node {self.node}"
+        return Outline(title, (taint, pod, wait), evidence=self.evidence, notes=(warning,))
+
+    def __str__(self) -> str:
+        """Return the plan as plain text."""
+        return str(self.outline)
+
+
+RESTART_CLIENTS = (
+    "Restart the workers and producers that do not set socketTimeout. Otherwise, they keep "
+    "waiting on their connections to the old node for up to 15 minutes."
+)
+
+
+def off(
+    named: NamedNode, deployment: DeploymentFacts, seconds: float, *, clients_hang: bool = True
+) -> NodeOffPlan:
+    """Return the plan for a node that the user says is powered off.
+
+    `clients_hang` is False if a proxy on each client's own node closes its connections.
+
+    Raises:
+        ClusterError: `cluster.node`: the node does not exist, is still running, or has neither the
+            pod nor its volume.
+    """
+    node = _found(named, deployment.commands)
+    pod = deployment.state.pod
+    is_pod_on_node = pod is not None and pod["spec"].get("nodeName") == named.name
+    _refuse_running(named.name, node, deployment, is_pod_on_node=is_pod_on_node)
+    warnings = () if is_pod_on_node else (_elsewhere(named.name, deployment),)
+    if is_pod_on_node and isinstance(deployment.answers, Unseen):
+        name, why = _pod_name(deployment), deployment.answers.reason
+        warnings = (f"could not check pod {name}, so it may still be running: {why}",)
+    return NodeOffPlan(
+        node=named.name,
+        target=deployment.target,
+        is_declared=is_declared(node),
+        pod_name=_pod_name(deployment),
+        pod_uid=pod["metadata"]["uid"] if pod and is_pod_on_node else None,
+        evidence=_evidence(deployment, node),
+        pods=named.pods,
+        seconds=seconds,
+        commands=deployment.commands,
+        warnings=warnings,
+        clients=RESTART_CLIENTS if clients_hang else "",
+    )
+
+
+def _found(requested_node: NamedNode, commands: Commands) -> Manifest:
+    if requested_node.node is not None:
+        return requested_node.node
+    list_command = commands.kubectl("get", "nodes", namespace="")
+    matches = difflib.get_close_matches(requested_node.name, requested_node.names, 1)
+    raise ClusterError(
+        "cluster.node",
+        f"the cluster has no node named {requested_node.name}",
+        why=f"its nodes are {', '.join(requested_node.names)}"
+        if requested_node.names
+        else "the cluster has no nodes",
+        do=f"did you mean {matches[0]}?" if matches else f"list the nodes:\n  {list_command}",
+    )
+
+
+def _refuse_running(
+    name: str, node: Manifest, deployment: DeploymentFacts, *, is_pod_on_node: bool
+) -> None:
+    condition, why = readiness(node), ""
+    if is_ready(node):
+        why = f"the node is Ready, and last reported at {condition.get('lastHeartbeatTime')}"
+    elif not is_silent(node):
+        why = f"its kubelet reports {condition.get('reason')}: {condition.get('message')}"
+    elif is_pod_on_node and deployment.answers is True:
+        why = f"pod {_pod_name(deployment)} on that node still responds through the API server"
+    if why:
+        commands = deployment.commands
+        drain = commands.kubectl("drain", name, namespace="")
+        raise ClusterError(
+            "cluster.node",
+            f"node {name} is not powered off",
+            why=f"{why}. Nothing was changed",
+            do="find out what is wrong:\n"
+            f"  {commands.sturdis('doctor')}\n"
+            "To move the pods off a running node instead, run:\n"
+            f"  {drain}",
+        )
+
+
+def _elsewhere(name: str, deployment: DeploymentFacts) -> str:
+    """Return the warning that only the pod's volume is still on this node.
+
+    Raises:
+        ClusterError: `cluster.node`: the volume is not attached to this node either.
+    """
+    pod = deployment.state.pod
+    pod_node = (pod or {"spec": {}})["spec"].get("nodeName") or "no node"
+    attachments = deployment.attached if isinstance(deployment.attached, Sequence) else ()
+    if is_attached(attachments, name):
+        return f"pod {_pod_name(deployment)} is on {pod_node}, but its volume is still attached to {name}"
+    taint = deployment.commands.kubectl("taint", "nodes", name, SPELLED, namespace="")
+    raise ClusterError(
+        "cluster.node",
+        f"this deployment has no pod on node {name}",
+        why=f"pod {_pod_name(deployment)} is on {pod_node}. Nothing was changed",
+        do="find out what is wrong:\n"
+        f"  {deployment.commands.sturdis('doctor')}\n"
+        "To set the taint for other deployments, run:\n"
+        f"  {taint}",
+    )
+
+
+def _pod_name(deployment: DeploymentFacts) -> str:
+    pod, owner = deployment.state.pod, deployment.state.stateful_set
+    if pod is not None:
+        return str(pod["metadata"]["name"])
+    return f"{owner['metadata']['name']}-0" if owner else "of this deployment"
+
+
+def returned(named: NamedNode, commands: Commands) -> bool:
+    """Return whether a recovered node still has the out-of-service taint.
+
+    Raises:
+        ClusterError: `cluster.node`: it does not exist, or is not Ready.
+    """
+    node = _found(named, commands)
+    if not is_declared(node):
+        return False
+    if is_ready(node):
+        return True
+    condition = readiness(node)
+    raise ClusterError(
+        "cluster.node",
+        f"node {named.name} is not back online",
+        why=f"it has not been Ready since {condition.get('lastTransitionTime')}: "
+        f"{condition.get('message')}",
+        do="wait until the node is Ready. Without the taint, pods stay assigned to a node that "
+        "is still unreachable",
+    )
+
+
+def rights(namespace: str) -> list[Right]:
+    """Return the permissions required to mark a node as powered off."""
+    return [
+        Right("patch", NODE, ""),
+        Right("delete", POD, namespace),
+        Right("watch", POD, namespace),
+        Right("watch", STATEFUL_SET, namespace),
+    ]

@@ -1,0 +1,154 @@
+"""Diagnose client connections: churn, leaks, unread replies and missing names."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import Client, ServerActivity
+from sturdis.health.doctor.rules.advice import possible, steps
+from sturdis.model import replies
+from sturdis.model.commands import Commands
+from sturdis.model.render.haproxy_conf import CONNECTIONS_PER_ROLE
+from sturdis.model.report import Severity
+from sturdis.text.units import counted, human_bytes, printable
+
+ONE_QUEUE = "create each Queue once, and reuse it"
+
+CHURN = 10.0
+"""Minimum reconnects per second that are reported. BullMQ's connections are long-lived."""
+
+LEAKED = 100
+"""Minimum number of unnamed idle connections from one host that is reported as a leak. The alert
+RedisConnectionsHigh has the same threshold."""
+
+LEAK_IDLE = 60
+"""Seconds without a command after which a connection counts as idle."""
+
+UNREAD = 16 << 20
+"""Minimum size of a client's output buffer that is reported, in bytes."""
+
+MONITOR = "O"
+"""The flag of a connection in MONITOR mode."""
+
+
+def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield the problems of clients: too many connections, unread replies, missing names."""
+    clients = activity.visible_clients
+    yield from _churn(activity, commands)
+    yield from _leak(clients)
+    yield from _unread(clients, commands)
+    # Early versions of Bull 3 name one of a worker's connections, but not the fetching one.
+    queues = activity.visible_queues
+    bull_workers = (activity.get_workers(queue.queue) for queue in queues if queue.after.is_bull)
+    hosts = {client.host for workers in bull_workers for client in workers}
+    others = [
+        client for client in clients if client.host not in hosts or client.command != "brpoplpush"
+    ]
+    yield from _nameless(others, commands)
+
+
+def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    pool_growth = activity.get_info_number("connected_clients") - int(
+        activity.before.get("connected_clients", "0")
+    )
+    reconnects = (
+        activity.get_counter_delta("total_connections_received") - pool_growth
+    )  # Ignore pool growth.
+    reconnects -= _health_checks(activity)
+    if not activity.seconds or reconnects / activity.seconds < CHURN:
+        return
+    causes = (
+        "an application creates a Queue for each request",
+        "a health check runs without a pause",
+        "workers keep losing their connection",
+    )
+    yield Diagnosis(
+        id="clients.churn",
+        severity=Severity.MINOR,
+        what="clients reconnect constantly",
+        seen=f"{reconnects:,} connections were closed and reopened in {activity.seconds:.1f}s",
+        why=f"Each connection costs a handshake, which is expensive with TLS.\n{possible(causes)}",
+        do=steps(
+            f"find the new connections, which have age=0:\n  {commands.redis('client', 'list')}",
+            ONE_QUEUE,
+        ),
+    )
+
+
+def _health_checks(activity: ServerActivity) -> int:
+    """Return an upper bound on the new connections opened by proxy health checks.
+
+    These are identified by the ROLE command, which BullMQ never sends.
+    """
+    calls = replies.calls(activity.after, "role") - replies.calls(activity.before, "role")
+    return round(CONNECTIONS_PER_ROLE * max(0, calls))
+
+
+def _leak(clients: Sequence[Client]) -> Iterator[Diagnosis]:
+    idle = [
+        client
+        for client in clients
+        if not client.name and not client.is_blocked and client.idle >= LEAK_IDLE
+    ]
+    for host, count in Counter(client.host for client in idle).most_common(1):
+        if count < LEAKED:
+            return
+        yield Diagnosis(
+            id="clients.leak",
+            severity=Severity.MINOR,
+            what="one host holds many idle connections",
+            seen=f"{count:,} of {len(clients):,} connections are from {host}, have no name, and have "
+            f"been idle for at least {LEAK_IDLE}s",
+            why="BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
+            "growing, an application creates a Queue for each request and never closes it.",
+            do=steps(
+                ONE_QUEUE,
+                "until then, restart that application. Do not use the server's `timeout` setting, "
+                "because it would disconnect workers too",
+            ),
+        )
+
+
+def _unread(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
+    slow_clients = [
+        client for client in clients if client.pending >= UNREAD or MONITOR in client.flags
+    ]
+    if not slow_clients:
+        return
+    worst = max(slow_clients, key=lambda client: client.pending)
+    behavior = "is running MONITOR" if MONITOR in worst.flags else "is not reading its replies"
+    name = f" ({printable(worst.name)})" if worst.name else ""
+    yield Diagnosis(
+        id="clients.slow",
+        severity=Severity.SERIOUS if worst.pending >= UNREAD else Severity.MINOR,
+        what="a client makes the server buffer replies",
+        seen=f"the client at {worst.address}{name} {behavior}. The server has buffered "
+        f"{human_bytes(worst.pending)} for it",
+        why="Unread replies stay in the server's memory, which leaves less room for jobs.",
+        do=f"disconnect the client:\n  {commands.redis('client', 'kill', 'addr', worst.address)}",
+    )
+
+
+def _nameless(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
+    unnamed_workers = [client for client in clients if client.is_nameless_worker]
+    if not unnamed_workers:
+        return
+    kinds = Counter(
+        f"{client.command} by {client.library or 'an unknown library'}"
+        for client in unnamed_workers
+    )
+    yield Diagnosis(
+        id="clients.contract",
+        severity=Severity.MINOR,
+        what="worker connections have no name",
+        seen=f"{counted(len(unnamed_workers), 'unnamed connection')}: "
+        + ", ".join(f"{count} in {kind}" for kind, count in kinds.most_common(2)),
+        why="BullMQ names its workers' connections, so that they can be counted for each queue. "
+        "Without names, no tool can see whether a queue has workers. Connections are unnamed with "
+        "Bull 3, with a client that does not send CLIENT SETNAME, or if an ACL denies it.",
+        do=steps(
+            f"find out where the connections come from:\n  {commands.redis('client', 'list')}",
+            "if an ACL applies to them, allow +client|setname",
+            "let the library open its own connections",
+        ),
+    )

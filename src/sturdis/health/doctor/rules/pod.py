@@ -1,0 +1,243 @@
+"""Diagnose why the pod is not ready and why its containers were killed."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes import pod_problems as kubernetes_troubles
+from sturdis.access.kubernetes import progress
+from sturdis.access.kubernetes.pod_problems import Trouble, container_statuses
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import DeploymentFacts
+from sturdis.health.doctor.rules.advice import possible
+from sturdis.model import replies
+from sturdis.model.facts import ServerFacts
+from sturdis.model.manifests import Manifest
+from sturdis.model.render import metadata, workload
+from sturdis.model.render.objects import CONTAINER
+from sturdis.model.report import Severity
+from sturdis.text.units import counted, human_bytes
+
+RECENT = timedelta(hours=1)
+"""Maximum age of a reported kill, matching the default Kubernetes event retention."""
+
+MEMORY = "The kernel kills a container as soon as it exceeds its memory limit."
+
+KINDS = {
+    "pod": ("pod.not_made", "Kubernetes cannot create the pod, so the server cannot start."),
+    "claim": ("claim.pending", "The pod cannot start without its volume."),
+    "node": ("pod.unscheduled", "The server cannot start until a node accepts its pod."),
+    "volumes": ("pod.volumes", "The pod cannot start until its volume and network are ready."),
+    "restore": ("pod.restoring", "The server starts after its data has been restored."),
+    "archiver": (
+        "pod.archiver",
+        "A server with an empty volume does not start until the backup process responds.",
+    ),
+    "image": ("pod.image", "The container cannot be created without its image."),
+    "container": ("pod.container", "The kubelet rejects the container's configuration."),
+    "memory": ("memory.killed", MEMORY),
+    "crash": (
+        "pod.crash",
+        "The container keeps exiting, and Kubernetes waits longer before each restart.",
+    ),
+    "probe": ("pod.unready", "The container is running, but its probe is failing."),
+}
+"""Maps the first word of `Trouble.about` to a diagnosis's id and explanation."""
+
+
+def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Yield the problems that keep the deployment from becoming ready."""
+    state, owner = deployment.state, deployment.state.stateful_set
+    if owner is None and deployment.is_set_seen:
+        yield _no_set(deployment)
+    elif owner is not None and state.pod is None and owner["spec"].get("replicas") == 0:
+        yield _scaled_down(deployment, owner)
+    elif problems := kubernetes_troubles.troubles(state, deployment.commands):
+        yield from map(_of_trouble, problems)
+    elif owner is not None and not progress.serves(state):
+        watch_command = deployment.commands.kubectl("get", "pods,events", "-w")
+        yield Diagnosis(
+            id="pod.waiting",
+            severity=Severity.CRITICAL,
+            what=f"the server is not ready yet: {progress.stage(state)}",
+            seen=_conditions(state.pod),
+            why="The pod is starting or stopping, or a new revision is being rolled out.",
+            do=f"wait a moment, then check again:\n  {deployment.commands.sturdis('doctor')}\n"
+            f"To watch the progress, run:\n  {watch_command}",
+        )
+
+
+def not_archived(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Diagnose a stopped backup process, unless `not_serving` already reports it."""
+    state = deployment.state
+    if state.pod is not None and kubernetes_troubles.is_restoring(state.pod):
+        return
+    if cause := kubernetes_troubles.stopped_archiver(state, deployment.commands):
+        name, effect = KINDS["archiver"]
+        yield Diagnosis(
+            id=name,
+            severity=Severity.SERIOUS,
+            what=f"the backup process is not running: {cause.what}",
+            seen=cause.why,
+            why=f"New data is not being backed up. {effect}",
+            do=cause.do,
+        )
+
+
+def _of_trouble(problem: Trouble) -> Diagnosis:
+    kind, _, container = problem.about.partition(" ")
+    name, cause = KINDS[kind]
+    severity = Severity.CRITICAL if container in {"", CONTAINER} else Severity.MINOR
+    return Diagnosis(
+        id=name, severity=severity, what=problem.what, seen=problem.why, why=cause, do=problem.do
+    )
+
+
+def _no_set(deployment: DeploymentFacts) -> Diagnosis:
+    return Diagnosis(
+        id="set.missing",
+        severity=Severity.CRITICAL,
+        what="the StatefulSet does not exist",
+        seen="its pod still exists" if deployment.state.pod else "its pod does not exist either",
+        why="Without the StatefulSet, Kubernetes does not recreate the pod.",
+        do="if Argo CD or Flux manages the deployment, sync it again. Otherwise, recreate the "
+        f"StatefulSet:\n  {deployment.commands.sturdis('apply')}",
+    )
+
+
+def _scaled_down(deployment: DeploymentFacts, owner: Manifest) -> Diagnosis:
+    name, containers = owner["metadata"]["name"], owner["spec"]["template"]["spec"]["containers"]
+    has_sentinels = any(container["name"] == workload.SENTINEL for container in containers)
+    replicas = metadata.SERVERS if has_sentinels else 1
+    scale = deployment.commands.kubectl("scale", "statefulset", name, "--replicas", f"{replicas}")
+    return Diagnosis(
+        id="set.scaled_down",
+        severity=Severity.CRITICAL,
+        what=f"statefulset/{name} has no replicas",
+        seen="spec.replicas is 0",
+        why="Someone scaled the StatefulSet down, possibly to do maintenance on its volume.",
+        do=f"if no one is working on the volume, scale the StatefulSet back up:\n  {scale}",
+    )
+
+
+def _conditions(pod: Manifest | None) -> str:
+    if pod is None:
+        return "the pod does not exist"
+    status = pod.get("status") or {}
+    conditions = ", ".join(
+        f"{item['type']}={item['status']}" for item in status.get("conditions") or ()
+    )
+    return f"the pod's phase is {status.get('phase')}" + (
+        f". Conditions: {conditions}" if conditions else ""
+    )
+
+
+def ended(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Yield why containers were killed within the last hour, even if they are running again."""
+    pod = deployment.state.pod
+    for status in container_statuses(pod) if pod else ():
+        kills = [*_killed_for_memory(deployment, status)] if status.get("ready") else []
+        kills += _killed_by_probe(deployment, status)
+        if status["name"] == CONTAINER:
+            yield from kills
+        else:
+            yield from (_of_sidecar(deployment, status["name"], kill) for kill in kills)
+
+
+def _of_sidecar(deployment: DeploymentFacts, container: str, kill: Diagnosis) -> Diagnosis:
+    """Downgrade the diagnosis of a killed container, since a sidecar holds no jobs."""
+    pod = deployment.state.pod["metadata"]["name"] if deployment.state.pod else ""
+    logs = deployment.commands.kubectl("logs", pod, "-c", container, "--previous")
+    return replace(
+        kill,
+        severity=Severity.MINOR,
+        why="This container is a sidecar, so it does not store any jobs.",
+        do=f"read its log from before the restart:\n  {logs}",
+    )
+
+
+def _killed_for_memory(deployment: DeploymentFacts, status: Manifest) -> Iterator[Diagnosis]:
+    last = (status.get("lastState") or {}).get("terminated") or {}
+    if last.get("reason") != "OOMKilled" or not _is_recent(deployment, last.get("finishedAt")):
+        return
+    name = status["name"]
+    yield Diagnosis(
+        id="memory.killed",
+        severity=Severity.SERIOUS,
+        what=f"container {name} was killed because it ran out of memory",
+        seen=f"OOMKilled at {last['finishedAt']} ({counted(status.get('restartCount', 0), 'restart')} "
+        f"so far). {_limits(deployment, name)}",
+        why=f"{MEMORY} Writes that had not reached the disk were lost. This is likely to happen again.",
+        do="increase memory.limit in sturdis.yaml, and leave memory.maxmemory unset. Then apply the "
+        f"change:\n  {deployment.commands.sturdis('apply')}",
+    )
+
+
+def _limits(deployment: DeploymentFacts, container: str) -> str:
+    containers = deployment.state.pod["spec"]["containers"] if deployment.state.pod else ()
+    limits = [
+        ((item.get("resources") or {}).get("limits") or {}).get("memory", "not set")
+        for item in containers
+        if item["name"] == container
+    ]
+    info = deployment.server.info if isinstance(deployment.server, ServerFacts) else None
+    text = f"The container's memory limit is {', '.join(limits) or 'not set'}"
+    if container != CONTAINER or not isinstance(info, Mapping) or "maxmemory" not in info:
+        return text
+    maxmemory = replies.number(info, "maxmemory")
+    return f"{text}, and maxmemory is {human_bytes(maxmemory) if maxmemory else 'not set'}"
+
+
+def _killed_by_probe(deployment: DeploymentFacts, status: Manifest) -> Iterator[Diagnosis]:
+    name, redis = status["name"], deployment.commands.redis
+    if kills := _kills(deployment, name, "liveness"):
+        causes = ("a slow command blocked the server", "the disk hung", "the node was overloaded")
+        yield Diagnosis(
+            id="probe.liveness",
+            severity=Severity.SERIOUS,
+            what=f"container {name} was killed by its liveness probe",
+            seen=_summary(kills),
+            why="The server did not respond to the probe for 30s. Jobs that were interrupted will run "
+            f"again. {possible(causes)}",
+            do=f"look for slow commands:\n  {redis('slowlog', 'get', '5')}\n"
+            f"Check for delayed or failed disk writes:\n  {redis('info', 'persistence')}",
+        )
+    if kills := _kills(deployment, name, "startup"):
+        owner = deployment.state.stateful_set or {"metadata": {}}
+        budget = (owner["metadata"].get("annotations") or {}).get(workload.STARTUP_BUDGET)
+        yield Diagnosis(
+            id="probe.startup",
+            severity=Severity.CRITICAL,
+            what=f"container {name} was killed by its startup probe",
+            seen=_summary(kills) + (f". The startup time limit is {budget}" if budget else ""),
+            why="The server keeps restarting, because its data takes longer to load than the startup "
+            "probe allows. That time limit is calculated from maxmemory.",
+            do="increase memory.limit in sturdis.yaml, which also extends the time limit. Then apply "
+            f"the change:\n  {deployment.commands.sturdis('apply')}\n"
+            "For an immediate workaround, increase the startupProbe's failureThreshold:\n"
+            f"  {deployment.commands.kubectl('edit', 'statefulset')}",
+        )
+
+
+def _kills(deployment: DeploymentFacts, container: str, kind: str) -> Sequence[Manifest]:
+    """Return the events of a container that was killed because a probe failed."""
+    uid = deployment.state.pod["metadata"].get("uid") if deployment.state.pod else None
+    return [
+        event
+        for event in deployment.state.events
+        if event.get("reason") == "Killing"
+        and event["involvedObject"].get("uid") == uid
+        and f"Container {container} failed {kind} probe" in event.get("message", "")
+        and _is_recent(deployment, event.get("lastTimestamp") or event.get("eventTime"))
+    ]
+
+
+def _summary(kills: Sequence[Manifest]) -> str:
+    times = sum(kill.get("count") or 1 for kill in kills)
+    last = max(str(kill.get("lastTimestamp") or kill.get("eventTime")) for kill in kills)
+    return f"killed {counted(times, 'time')} in the last hour, most recently at {last}"
+
+
+def _is_recent(deployment: DeploymentFacts, timestamp: str | None) -> bool:
+    return bool(timestamp) and deployment.now - datetime.fromisoformat(str(timestamp)) < RECENT

@@ -1,0 +1,179 @@
+"""Detect data lost in a restart by comparing uptime with the age of jobs and workers."""
+
+from collections.abc import Iterator
+
+from sturdis.health.doctor.diagnosis import Concern, Diagnosis
+from sturdis.health.doctor.facts import QueueSamples, ServerActivity
+from sturdis.health.doctor.history import DAY, HOUR, History
+from sturdis.health.doctor.rules.advice import possible, since, some, steps
+from sturdis.health.doctor.rules.workers import RECONNECT_SECONDS
+from sturdis.model import replies
+from sturdis.model.commands import Commands
+from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.model.report import Severity
+from sturdis.text.units import lasting
+
+TOLERANCE_SECONDS = 5
+"""Uptime and connection ages are whole seconds, and are read at different moments."""
+
+REFUSED_WRITES = ("MISCONF", "OOM", "READONLY", "NOREPLICAS")
+
+ADD_SCHEDULERS = (
+    "restart the application that adds your schedulers or repeatable jobs. No scheduled job runs "
+    "until it adds them again"
+)
+
+
+def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if workers wait on a server that has been empty since its start."""
+    if not _is_emptied(activity):
+        return
+    uptime = activity.get_info_number("uptime_in_seconds")
+    causes = (
+        "Redis restarted without persistence, or without its data volume",
+        "this is a new server, and no producer has connected to it yet",
+    )
+    yield Diagnosis(
+        id="server.emptied",
+        severity=Severity.SERIOUS,
+        what="Redis started empty, and may have lost its jobs and schedulers",
+        seen=f"the server started {lasting(uptime)} ago. Workers of "
+        f"{some(map(str, activity.queues_with_workers))} connected right after that, and have been idle "
+        "ever since. No job has been added",
+        why=f"Workers reconnect without an error after a restart, even if all data is gone.\n"
+        f"{possible(causes)}",
+        do=steps(
+            RESTORE_FIRST,
+            f"if the server had jobs before, {ADD_SCHEDULERS}",
+            f"check whether the server keeps its data across restarts:\n  "
+            f"{commands.sturdis('verify')}",
+        ),
+        since=since(activity, uptime),
+    )
+
+
+def notes(activity: ServerActivity, commands: Commands) -> Iterator[str]:
+    """Yield a note on a recent start, or on workers that have never had a job."""
+    uptime = activity.get_info_number("uptime_in_seconds")
+    if _is_explained(activity) or _is_emptied(activity):
+        return
+    if is_unused(activity):
+        yield _unused(activity)
+    elif _started_under_workers(activity) and (uptime < HOUR or _has_lost_settings(activity)):
+        message = f"Redis started {lasting(uptime)} ago without any jobs"
+        if any(queue.after.release for queue in activity.visible_queues):  # producers started since
+            yield f"{message}. If it had jobs before, they are gone"
+        else:
+            yield steps(
+                f"{message}, and workers connected right after that. If it had jobs or schedulers "
+                "before, they are gone",
+                RESTORE_FIRST,
+                f"in that case, also {ADD_SCHEDULERS}",
+            )
+    elif 0 < uptime < HOUR and _has_older_data(activity):
+        yield (
+            f"Redis restarted {lasting(uptime)} ago. If that was not planned, check its log for "
+            f"crashes:\n  {commands.sturdis('doctor', '--logs', 'redis.log')}"
+        )
+
+
+def concerns(activity: ServerActivity) -> Iterator[Concern]:
+    """Yield warnings about possible data loss for the report's summary line."""
+    if _is_explained(activity) or _is_emptied(activity):
+        return
+    if is_unused(activity):
+        yield Concern("", "this server has never had a job, and may have lost its data")
+    elif _started_under_workers(activity) and _has_lost_settings(activity):
+        yield Concern("", "Redis started empty, and may have lost jobs and schedulers")
+
+
+def _is_explained(activity: ServerActivity) -> bool:
+    """Return whether another rule, or the history of `watch`, says why jobs may be missing."""
+    return (
+        activity.repeats or bool(activity.flushes) or activity.get_info_number("evicted_keys") > 0
+    )
+
+
+def is_unused(activity: ServerActivity) -> bool:
+    """Return whether workers are waiting on a server to which no job was ever added."""
+    has_jobs = any(queue.after.counter for queue in activity.visible_queues)
+    return bool(activity.never_used_queues) and activity.coverage.is_complete and not has_jobs
+
+
+def _unused(activity: ServerActivity) -> str:
+    causes = [
+        "producers have not added a job yet, or they use another server",
+        "the server lost its data, including the schedulers that your application must add again",
+    ]
+    # Rejected writes would also explain the lack of jobs.
+    if any(replies.errors(activity.after, code) for code in REFUSED_WRITES):
+        causes.insert(0, "the server has refused writes")
+    return (
+        f"workers are waiting on {some(map(str, activity.never_used_queues))}, but no job was "
+        f"ever added to this server.\n{possible(causes)}"
+    )
+
+
+def _is_emptied(activity: ServerActivity) -> bool:
+    """Return whether the server is empty, and not even a `new Queue()` has run since its start."""
+    if _is_explained(activity) or not is_unused(activity):
+        return False
+    is_refusing = any(replies.errors(activity.after, code) for code in REFUSED_WRITES)
+    has_producer = any(queue.after.release for queue in activity.visible_queues)
+    return _started_under_workers(activity) and not (has_producer or is_refusing)
+
+
+def _has_lost_settings(activity: ServerActivity) -> bool:
+    """Return whether jobs are added by a Queue that may be older than the server.
+
+    A Queue of BullMQ 5.20 or later records its version once, when it is constructed.
+    """
+    used_queues = [queue for queue in activity.visible_queues if queue.after.counter]
+    workers = (worker for queue in used_queues for worker in activity.get_workers(queue.queue))
+    is_bullmq_5 = any(worker.command == "bzpopmin" for worker in workers)
+    return is_bullmq_5 and not any(queue.after.release for queue in used_queues)
+
+
+def _started_under_workers(activity: ServerActivity) -> bool:
+    """Return whether the server started empty in the last day and workers soon connected."""
+    uptime = activity.get_info_number("uptime_in_seconds")
+    ages = [
+        worker.age or 0
+        for queue in activity.queues_with_workers
+        for worker in activity.get_workers(queue)
+    ]
+    if not (0 < uptime < DAY and ages) or activity.after.get("role") != "master":
+        return False
+    is_prompt = uptime - max(ages) <= RECONNECT_SECONDS + TOLERANCE_SECONDS
+    return is_prompt and _started_empty(activity)
+
+
+def _started_empty(activity: ServerActivity) -> bool:
+    info, queues = activity.after, activity.visible_queues
+    if _has_older_data(activity) or replies.number(info, "rdb_last_load_keys_loaded"):
+        return False
+    if info.get("master_replid2", "").strip("0"):  # A promoted replica has its master's data.
+        return False
+    # With the AOF enabled, this field only counts the keys in the base file.
+    if info.get("aof_enabled") == "0" and "rdb_last_load_keys_loaded" in info:
+        return True
+    return all(_is_read_in_full(queue) for queue in queues)
+
+
+def _is_read_in_full(queue: QueueSamples) -> bool:
+    """Return whether the sample reaches back to the queue's first job."""
+    history = queue.history or History()
+    first_jobs = (*(event.job for event in history.events), *(job.id for job in history.jobs))
+    return not queue.after.counter or "1" in first_jobs
+
+
+def _has_older_data(activity: ServerActivity) -> bool:
+    """Return whether a job or an event is from before the server's start."""
+    start = activity.get_info_number("uptime_in_seconds") + TOLERANCE_SECONDS
+    return any(_age_of_data(queue) > start for queue in activity.visible_queues)
+
+
+def _age_of_data(queue: QueueSamples) -> float:
+    history = queue.history or History()
+    ages = (*(event.age for event in history.events[:1]), *(job.added for job in history.jobs))
+    return max((age for age in ages if age is not None), default=0)

@@ -1,0 +1,609 @@
+"""Diagnose a reachable server, regardless of where it is hosted."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from msgspec import Struct, structs
+from msgspec.structs import replace
+
+from sturdis.access.kubernetes.pod_problems import container_statuses
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import (
+    NO_POD,
+    NOT_SAMPLED,
+    DeploymentFacts,
+    DiskSample,
+    Filesystem,
+    ServerActivity,
+)
+from sturdis.health.doctor.rules import (
+    abandoned,
+    client_errors,
+    data,
+    jobs,
+    memory,
+    other_clients,
+    transactions,
+)
+from sturdis.health.doctor.rules.advice import as_history, steps
+from sturdis.health.doctor.rules.data import DataFiles
+from sturdis.health.verify import checks
+from sturdis.health.verify.checks import managed, server_errors
+from sturdis.health.verify.checks.check import NO_QUEUE, Check, is_cache
+from sturdis.health.verify.checks.memory import raise_limit, stop_evictions
+from sturdis.health.verify.checks.settings import hidden_settings
+from sturdis.health.verify.own_keys import PREFIX
+from sturdis.model import replies
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.commands import Commands
+from sturdis.model.facts import NOT_TRIED, NotVisible, ServerFacts, Unseen, not_searched
+from sturdis.model.precautions import RESTORE_FIRST, restoring_first, saving_first
+from sturdis.model.report import Finding, Severity, Verdict
+from sturdis.model.spec import Spec
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import capitalized, counted, human_bytes
+
+FEWEST_SAMPLES = 5
+"""Minimum number of samples needed to evaluate fsync duration."""
+
+SLOW_SHARE = 50
+"""The disk is slow if an fsync is running in this percentage of the samples. With everysec, a good
+disk is busy for a few per cent of the time."""
+
+RECENT_SECONDS = 60
+"""Older LATENCY LATEST events are ignored."""
+
+LONG_MILLISECONDS = 1000
+"""Minimum disk latency that is reported: with everysec, the next fsync is due by then."""
+
+EVENTS = ("aof-fsync-always", "aof-write-pending-fsync", "aof-write")
+"""Events of LATENCY LATEST caused by the disk; recorded if latency-monitor-threshold is not 0."""
+
+
+DUE_SECONDS = 1.5
+"""How soon after a write everysec must start an fsync: 1s plus a margin."""
+
+FORKED = ("aof_rewrite_in_progress", "rdb_bgsave_in_progress")
+"""Fields of INFO that are 1 while a child process writes; fsyncs may be postponed then."""
+
+
+def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if writes are not followed by an fsync, although the disk is idle.
+
+    Args:
+        activity: The server's activity.
+        fsync: The appendfsync setting, or empty if unknown.
+        commands: Builds the commands suggested in messages.
+    """
+    has_child_process = any(
+        info.get(name) == "1" for info in (activity.before, activity.after) for name in FORKED
+    )
+    seconds = waiting(activity.disk_samples)
+    if fsync != "everysec" or has_child_process or seconds < DUE_SECONDS:
+        return
+    redis = commands.redis
+    yield Diagnosis(
+        id="disk.unsynced",
+        severity=Severity.SERIOUS,
+        what="writes are not being synced to disk",
+        seen=f"the append-only file grew, but no fsync started in the next {seconds:.1f}s",
+        why="With appendfsync everysec, Redis schedules each fsync by the system clock. If the "
+        "clock is set back, no fsync runs until it catches up. Killing the server loses "
+        "nothing, but a power failure loses every write since the last fsync.",
+        do="force one fsync, so that everysec follows the new time. Run all three commands:\n"
+        f"  {redis('config', 'set', 'appendfsync', 'always')}\n"
+        f"  {redis('set', f'{PREFIX}:doctor:fsync', '1', 'px', '1')}\n"
+        f"  {redis('config', 'set', 'appendfsync', 'everysec')}",
+    )
+
+
+def waiting(disk_samples: Sequence[DiskSample]) -> float:
+    """Return how many seconds a write has been waiting for an fsync to start."""
+    for before, after in pairwise(disk_samples):
+        later_samples = [sample for sample in disk_samples if sample.at >= before.at]
+        has_fsync_started = any(
+            sample.is_syncing or sample.turns != before.turns for sample in later_samples
+        )
+        if after.size > before.size and before.turns is not None and not has_fsync_started:
+            return disk_samples[-1].at - after.at
+    return 0.0
+
+
+def diagnose_disk(
+    activity: ServerActivity, commands: Commands, *, is_managed: bool = False
+) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if fsyncs take too long."""
+    evidence = tuple(_signs(activity))
+    if not evidence:
+        return
+    advice = "find out what else writes to this disk, or move the data to a faster disk"
+    if not is_managed:
+        advice += (
+            "\nTo measure the delays, turn on the latency monitor:\n"
+            f"  {commands.redis('config', 'set', 'latency-monitor-threshold', '100')}\n"
+            "Then read the results:\n"
+            f"  {commands.redis('latency', 'latest')}"
+        )
+    yield Diagnosis(
+        id="disk.slow",
+        severity=Severity.SERIOUS,
+        what="the disk is not keeping up",
+        seen=". ".join((evidence[0], *map(capitalized, evidence[1:]))),
+        why="While an fsync is running, Redis acknowledges writes that exist only in memory. A "
+        "crash or power failure can lose up to 2s of writes, or the duration of the longest "
+        "fsync plus 1s. If an fsync takes more than 2s, all clients are blocked.",
+        do=advice,
+    )
+
+
+def _signs(activity: ServerActivity) -> Iterator[str]:
+    if increase := activity.get_counter_delta("aof_delayed_fsync"):
+        yield f"aof_delayed_fsync increased by {increase} in {activity.seconds:.1f}s"
+    if len(activity.disk_samples) >= FEWEST_SAMPLES and (
+        100 * activity.fsync_sample_count >= SLOW_SHARE * len(activity.disk_samples)
+    ):
+        yield f"an fsync was running in {activity.fsync_sample_count} of {len(activity.disk_samples)} samples"
+    for event in EVENTS:
+        latency = activity.latencies.get(event)
+        if latency and latency.age <= RECENT_SECONDS and latency.last >= LONG_MILLISECONDS:
+            yield (
+                f"the latency monitor recorded {latency.last}ms for {event} {latency.age}s ago "
+                f"(maximum: {latency.longest}ms)"
+            )
+
+
+FREE_WARN, FREE_FAIL = 20, 5
+"""Free space thresholds, as a percentage of the volume.
+
+The RedisVolumeFilling alert also fires at 20%. At 5%, most deployments have no space for a rewrite.
+"""
+
+CRITICAL, SERIOUS, MINOR = Severity
+
+
+Refusal, REFUSALS = server_errors.Refusal, server_errors.REFUSALS
+FAILED_SNAPSHOT = server_errors.FAILED_SNAPSHOT
+RETRY_LOOP, TOO_MANY_CLIENTS = client_errors.RETRY_LOOP, client_errors.TOO_MANY_CLIENTS
+diagnose_error_rates = client_errors.diagnose_error_rates
+"""Aliases kept for compatibility; see `refusals` and `server_errors`."""
+
+
+def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    """Yield the problems of the server's passwords and its volume."""
+    yield from _password(deployment)
+    yield from _volume(deployment)
+
+
+def of_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
+    """Yield the problems that can be detected from a single sample of a server."""
+    if isinstance(facts.ping, Unseen) and TOO_MANY_CLIENTS in facts.ping.reason:
+        yield client_errors.diagnose_full(facts.ping.reason, facts.commands)
+    yield from client_errors.diagnose_pause(facts)
+    if not is_cache(facts):
+        yield from _evicted(spec, facts)
+    for check, finding in _findings(spec, facts):
+        if check.id == "memory.policy" and is_cache(facts):
+            continue
+        yield from diagnose_check(check, finding)
+
+
+def diagnose_check(check: Check, finding: Finding) -> Iterator[Diagnosis]:
+    """Yield the problems that doctor reports for the result of a `verify` check."""
+    severity = {Verdict.FAIL: check.fail, Verdict.WARN: check.warn}.get(finding.verdict)
+    if severity is not None and not server_errors.is_repeat(finding):
+        for part in finding.parts or (finding,):
+            diagnosis = Diagnosis(
+                id=check.id,
+                severity=severity,
+                what=part.problem,
+                seen=part.seen,
+                why=part.why,
+                do=part.do,
+            )
+            yield replace(diagnosis, queue=part.queue, prefix=part.prefix, db=part.db)
+
+
+def unseen_facts(spec: Spec, facts: ServerFacts) -> Iterator[Unseen]:
+    """Yield the reason for each server check that could not be completed."""
+    for _check, finding in _findings(spec, facts):
+        if finding.verdict is Verdict.UNKNOWN and finding.seen != NOT_TRIED.reason:
+            yield Unseen(finding.seen, (finding.check,))
+
+
+def unseen_in_cluster(deployment: DeploymentFacts) -> Iterator[Unseen]:
+    """Yield why facts about the server's pod and volume are missing."""
+    if isinstance(deployment.server, Unseen):
+        yield from () if deployment.server == NO_POD else (deployment.server,)
+    container = deployment.inside
+    for fact in (
+        (container,) if isinstance(container, Unseen) else (container.disk, container.stale)
+    ):
+        if isinstance(fact, Unseen) and fact != NO_POD:
+            yield fact
+
+
+def _findings(spec: Spec, facts: ServerFacts) -> Iterator[tuple[Check, Finding]]:
+    """Yield the results of the `verify` checks that `doctor` reports on failure."""
+    by_check = {finding.check: finding for finding in checks.check(spec, facts).findings}
+    for check in checks.CHECKS:
+        if check.fail is not None and check.id in by_check:
+            yield check, by_check[check.id]
+
+
+def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    stale_keys = Unseen("") if isinstance(deployment.inside, Unseen) else deployment.inside.stale
+    pod = deployment.state.pod
+    if isinstance(stale_keys, Unseen) or not stale_keys or pod is None:
+        return
+    states = {status["name"]: status.get("state") or {} for status in container_statuses(pod)}
+    started_at = (states.get("redis", {}).get("running") or {}).get("startedAt", "an unknown time")
+    yield Diagnosis(
+        id="password.changed",
+        severity=SERIOUS,
+        what="passwords were changed while the server was running",
+        seen=f"the server does not accept the Secret's current value of {', '.join(sorted(stale_keys))}. "
+        f"The server started at {started_at}",
+        why="The server keeps using the passwords it started with. Clients, the exporter and "
+        "Sturdis get WRONGPASS errors if they read the new passwords from the Secret.",
+        do="add the new passwords without a restart. The old passwords stay valid until the "
+        "server next restarts:\n"
+        f"  {deployment.commands.sturdis('apply')}",
+    )
+
+
+def diagnose_quota(reply: str) -> Diagnosis:
+    """Return the diagnosis of a server that refuses commands because its quota is used up."""
+    finding = managed.used_up(reply)
+    return Diagnosis(
+        id=finding.check,
+        severity=CRITICAL,
+        what=finding.problem,
+        seen=finding.seen,
+        why=finding.why,
+        do=finding.do,
+    )
+
+
+def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
+    disk = deployment.inside if isinstance(deployment.inside, Unseen) else deployment.inside.disk
+    if not isinstance(disk, Filesystem) or not disk.total:
+        return
+    free_percent = 100 * disk.free / disk.total
+    if free_percent >= FREE_WARN:
+        return
+    grow = (
+        "increase storage.size in sturdis.yaml, then expand the volume:\n"
+        f"  {deployment.commands.sturdis('grow')}"
+    )
+    rewrite = deployment.commands.redis("bgrewriteaof")
+    yield Diagnosis(
+        id="volume.filling",
+        severity=CRITICAL if free_percent < FREE_FAIL else SERIOUS,
+        what="the volume is almost full"
+        if free_percent < FREE_FAIL
+        else "the volume is filling up",
+        seen=f"{human_bytes(disk.free)} of {human_bytes(disk.total)} free ({free_percent:.0f}%)",
+        why="A full volume stops all writes. Rewriting the append-only file also needs enough free "
+        "space for a second copy of the data.",
+        do=f"rewrite the append-only file to make it smaller:\n  {rewrite}\nOr {grow}"
+        if _has_room(deployment, disk.free)
+        else (
+            f"{grow}\n"
+            "Do not rewrite the append-only file until then, because that would fill the volume"
+        ),
+    )
+
+
+def _has_room(deployment: DeploymentFacts, free: int) -> bool:
+    """Return whether a rewrite would shrink the AOF, and twice the dataset fits on the volume."""
+    server = deployment.server
+    if isinstance(server, Unseen) or isinstance(server.info, Unseen):
+        return False
+    data = replies.number(server.info, "used_memory_dataset")
+    return 0 < 2 * data < min(free, replies.number(server.info, "aof_current_size"))
+
+
+def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
+    info = facts.info_or_empty
+    count = info.get("evicted_keys", "0")
+    if count == "0":
+        return
+    policy = info.get("maxmemory_policy", "unknown")
+    is_over = policy == "noeviction"
+    restore = RESTORE_FIRST
+    if not is_over:
+        urgent = "stop the eviction now, because every write can delete more jobs"
+        restore = steps(urgent, stop_evictions(spec, facts), restore)
+    yield Diagnosis(
+        id="keys.evicted",
+        severity=SERIOUS if is_over else CRITICAL,
+        what="keys were evicted under an earlier policy" if is_over else "keys were evicted",
+        seen=f"evicted_keys is {count} since the server started. The current maxmemory-policy is "
+        f"{policy}",
+        why="At the memory limit, any policy except noeviction silently deletes keys. These can "
+        "include BullMQ's jobs, locks and counters.",
+        do=f"{restore}\n"
+        "Compare your producers' records with the queues to find missing jobs, and have your "
+        "application add its schedulers again\n"
+        "The evicted_keys counter is reset when the server restarts",
+        is_over=is_over,
+    )
+
+
+LOSSES = ids_with(Trait.LOST_JOBS)
+
+
+class RunningServer(Struct, frozen=True):
+    """A server at an address, with its files if they are on this machine."""
+
+    target: str
+    server: ServerFacts
+    activity: ServerActivity | Unseen
+    files: DataFiles | NotVisible | Unseen
+    log: str = ""
+    """The end of its log, if that is on this machine."""
+
+
+def diagnose_running(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Iterator[Diagnosis]:
+    """Yield a running server's problems, with advice adapted to its hosting provider."""
+    diagnoses = [*_diagnose_running(spec, facts, activity)]
+    has_lost_jobs = any(diagnosis.id in LOSSES for diagnosis in diagnoses)
+    for diagnosis in diagnoses:
+        advice = saving_first(managed.offered(diagnosis.do, facts), facts.commands)
+        yield replace(diagnosis, do=restoring_first(advice) if has_lost_jobs else advice)
+
+
+def _diagnose_running(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Iterator[Diagnosis]:
+    server_findings = [
+        _with_advice(finding, spec, facts, activity) for finding in of_facts(spec, facts)
+    ]
+    if isinstance(activity, Unseen):
+        yield from server_findings
+    else:
+        if is_cache(facts) and activity.queues_with_workers:  # Whole queues may have been evicted.
+            server_findings += _evicted(spec, facts)
+        if jobs.is_only_paused(activity):
+            server_findings = [
+                finding for finding in server_findings if finding.id != "bullmq.formats"
+            ]
+        yield from client_errors.with_error_rates(server_findings, activity, facts.commands)
+        denied = list(client_errors.diagnose_denied(facts, activity))
+        yield from denied
+        yield from transactions.diagnose(activity, facts.commands)
+        queue_findings = jobs.diagnose_queues(activity, facts.commands)
+        for diagnosis in client_errors.without_symptoms(queue_findings, server_findings):
+            yield client_errors.with_denials(diagnosis, denied)
+        is_managed = bool(hidden_settings(facts))
+        yield from diagnose_disk(activity, facts.commands, is_managed=is_managed)
+        config = facts.config if isinstance(facts.config, Mapping) else {}
+        yield from unsynced(activity, config.get("appendfsync", ""), facts.commands)
+        yield from memory.diagnose_memory(activity, facts.commands, is_managed=is_managed)
+        yield from other_clients.diagnose_clients(activity, facts.commands)
+
+
+def cache_notes(facts: ServerFacts) -> tuple[str, ...]:
+    """Return a note if the server looks like a cache without queues."""
+    if not is_cache(facts):
+        return ()
+    verify = facts.commands.sturdis("verify")
+    return (
+        (
+            f"{NO_QUEUE}, and it is configured to evict keys like a cache. To see which settings "
+            f"BullMQ needs, run:\n  {verify}"
+        ),
+    )
+
+
+def running_notes(activity: ServerActivity | Unseen, commands: Commands) -> tuple[str, ...]:
+    """Return the notes on a running server's queues and refused logins."""
+    if isinstance(activity, Unseen):
+        return ()
+    return (*jobs.queue_notes(activity, commands), *client_errors.denial_notes(activity))
+
+
+def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tuple[str, ...]:
+    """Return a note if the server's append-only file is not readable from this machine."""
+    is_aof_enabled = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "1"
+    if facts.provider or not is_aof_enabled or not isinstance(files, NotVisible):
+        return ()
+    return (
+        (
+            "the append-only file was not checked. To check it, pass the server's data directory:\n"
+            f"  {sturdis()} doctor --data DIR"
+        ),
+    )
+
+
+def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) -> Coverage:
+    """Return the queue search coverage from `doctor` if partial, otherwise from `verify`."""
+    if isinstance(facts, Unseen):
+        return not_searched(facts)
+    if isinstance(activity, Unseen):
+        return _with_failure(facts.coverage, activity)
+    if not activity.coverage.is_complete:
+        return activity.coverage
+    if isinstance(activity.queues, Unseen):
+        return _with_failure(facts.coverage, activity.queues)
+    return facts.coverage
+
+
+def _with_failure(coverage: Coverage, unavailable: Unseen) -> Coverage:
+    """Mark the coverage as incomplete, so that unreadable queues are not treated as absent."""
+    if coverage.is_complete:
+        return structs.replace(coverage, failures=(unavailable.reason,))
+    return coverage
+
+
+def _with_advice(
+    diagnosis: Diagnosis, spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Diagnosis:
+    """Refine the result of a `verify` check with the evidence that only `doctor` collects."""
+    if diagnosis.id == "memory.used" and isinstance(activity, ServerActivity):
+        detailed_diagnosis = memory.with_shares(diagnosis, activity)
+        return memory.with_cleanup(
+            detailed_diagnosis, activity, facts.commands, raise_limit(spec, facts)
+        )
+    if diagnosis.id == "memory.maxmemory" and isinstance(activity, ServerActivity):
+        return memory.with_retention(memory.with_shares(diagnosis, activity), activity)
+    if diagnosis.id == "keys.expiry":
+        return abandoned.without_expiry_advice(diagnosis, facts)
+    if diagnosis.id == "clients" and isinstance(activity, ServerActivity):
+        has_headroom = 2 * activity.get_info_number("connected_clients") < activity.get_info_number(
+            "maxclients"
+        )
+        has_stopped = activity.get_info_number(
+            "rejected_connections"
+        ) and not activity.get_counter_delta("rejected_connections")
+        if has_headroom and has_stopped:
+            return as_history(diagnosis, "connections were rejected earlier")
+    if diagnosis.id == "persistence.write":
+        advice = (
+            "do not restart the server. Fix the disk first: free up space, or resolve the I/O "
+            "errors in the server's log\n"
+            "Then repair the append-only file, even if writes work again:\n"
+            f"  {facts.commands.sturdis('doctor', '--heal')}"
+        )
+        return replace(diagnosis, do=advice)
+    return diagnosis
+
+
+def unseen_running(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Iterator[Unseen]:
+    """Yield the reasons why server facts are missing, omitting repeats of the PING error."""
+    yield from server_errors.without_causes([*_unseen_running(spec, facts, activity)], facts)
+
+
+def _unseen_running(
+    spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
+) -> Iterator[Unseen]:
+    yield from unseen_facts(spec, facts)
+    if isinstance(activity, Unseen):
+        yield from () if activity == NOT_SAMPLED else (Unseen(activity.reason, ("activity",)),)
+        return
+    for name, fact in (
+        ("clients.list", activity.clients),
+        ("queues", activity.queues),
+        ("queues.memory", activity.memory),
+        ("queues.keys", activity.check),
+    ):
+        if isinstance(fact, Unseen):
+            yield Unseen(fact.reason, (name,))
+    if activity.skipped:
+        yield Unseen(activity.skipped, ("queues.all",))
+
+
+def of_files(files: DataFiles | NotVisible | Unseen, commands: Commands) -> Sequence[Diagnosis]:
+    """Return the problems of a server's files, if they are visible."""
+    return tuple(data.diagnose(files, commands)) if isinstance(files, DataFiles) else ()
+
+
+def unseen_files(files: DataFiles | NotVisible | Unseen) -> Iterator[Unseen]:
+    """Yield why files were not read. Files on another machine do not count."""
+    if isinstance(files, Unseen):
+        yield Unseen(files.reason, ("files",))
+    elif isinstance(files, DataFiles) and files.unread:
+        yield Unseen(
+            f"the time limit was reached with {counted(files.unread, 'byte')} of "
+            f"{files.folder} still unread. To check all of the data, run `{sturdis()} repair "
+            "DATA --dry-run` on a copy",
+            ("files",),
+        )
+
+
+FAILED = re.compile(
+    r"(?:Short write while|Error) writing to the AOF file|AOF write error looks solved"
+)
+"""Matches log lines about failed writes. The server logs at most one failure every 30s."""
+
+REWRITE_STARTED = "append only file rewriting started"
+REWRITE_FINISHED = "AOF rewrite finished successfully"
+SERVING = "Ready to accept connections"
+"""Log messages common to all servers in the test matrix."""
+
+MISCONF = "MISCONF"
+
+
+@dataclass(frozen=True)
+class LoggedWriteFailures:
+    """The AOF write failures found in a server log."""
+
+    line: str = ""
+    """The last failed write's log line; empty if none, or if a rewrite or restart followed."""
+    is_repaired: bool = False
+    """Whether a complete rewrite or a start followed a failed write."""
+
+
+def read_log(log: str) -> LoggedWriteFailures:
+    """Find AOF write failures in a server's log or the tail of it."""
+    failures, is_rewrite_started = LoggedWriteFailures(), False
+    for line in log.splitlines():
+        if FAILED.search(line):
+            failures, is_rewrite_started = LoggedWriteFailures(line=line.strip()), False
+        elif REWRITE_STARTED in line:
+            is_rewrite_started = True
+        elif SERVING in line or (REWRITE_FINISHED in line and is_rewrite_started):
+            failures = LoggedWriteFailures(is_repaired=failures.is_repaired or bool(failures.line))
+    return failures
+
+
+def is_likely(info: dict[str, str]) -> bool:
+    """Return whether INFO suggests that a full disk has left zero bytes in the AOF.
+
+    This stays true after a rewrite, which does not reset the count of errors.
+    """
+    is_on = info.get("aof_enabled") == "1" and info.get("aof_last_write_status") == "ok"
+    return is_on and replies.errors(info, MISCONF) > 0 and info.get("aof_rewrites") != "0"
+
+
+def diagnose_cut_writes(
+    facts: ServerFacts, files: DataFiles | NotVisible | Unseen, log: str
+) -> Iterator[Diagnosis]:
+    """Warn that a short write may have corrupted the AOF, unless the file itself was checked.
+
+    Args:
+        facts: Facts about the server.
+        files: The server's data files.
+        log: The tail of the server's log, or empty if it was not read.
+    """
+    info = {} if isinstance(facts.info, Unseen) else dict(facts.info)
+    if facts.provider and not facts.provider.is_container:  # The provider manages the files.
+        return
+    failures = read_log(log)
+    is_read = isinstance(files, DataFiles) and not files.unread
+    if info.get("aof_last_write_status") != "ok" or is_read or failures.is_repaired:
+        return
+    if not failures.line and not is_likely(info):
+        return
+    commands, reset = facts.commands, ""
+    heal = commands.sturdis("doctor", "--heal")
+    if not failures.line:  # INFO does not show when the last rewrite happened
+        reset = (
+            "\nThen reset the statistics. Without access to the server's log or files, Sturdis "
+            "keeps reporting this problem until you do:\n"
+            f"  {commands.redis('config', 'resetstat')}"
+        )
+    yield Diagnosis(
+        id="aof.cut_short",
+        severity=Severity.SERIOUS,
+        what="do not restart: the disk was full, and the append-only file may no longer load",
+        seen=f"the server's log shows: {failures.line}"
+        if failures.line
+        else (
+            f"writes were refused earlier (errorstat_MISCONF {info[f'errorstat_{MISCONF}']}) and "
+            "are now accepted again"
+        ),
+        why="If a full disk interrupts a write to an append-only file that has been rewritten "
+        "before, zero bytes are left in the middle of the file. The server stops reporting an "
+        "error, but it will fail to start next time. The data in memory is intact.",
+        do="rewrite the append-only file now, before any restart:\n"
+        f"  {commands.redis('bgrewriteaof')}\n"
+        f"Or let Sturdis repair it:\n  {heal}{reset}",
+    )

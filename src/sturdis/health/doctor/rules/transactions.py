@@ -1,0 +1,251 @@
+"""Detect AOF transactions that a server skipped at startup or will skip on restart.
+
+Affected servers check transactions against the ACL of the `default` user. See
+docs/decisions/persistence.md#transactions-at-a-restart.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import QueueSamples, ServerActivity
+from sturdis.health.doctor.rules.advice import in_database
+from sturdis.model import address, replies, servers
+from sturdis.model.bullmq.queues import SPARE_IDS
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.report import Severity
+from sturdis.text.invocation import sturdis
+from sturdis.text.units import counted, listed
+
+LAST_THAT_CHECKS = {"redis": (8, 4, 0), "valkey": (9, 1, 0)}
+"""The last versions without the fixes for redis#14541 and valkey#3983.
+
+Redis 8.8 and Valkey 9.1.2 do not apply ACLs to AOF transactions, and neither does Redis 6.2."""
+
+LAST_DATABASE = 15
+"""The highest database number by default. A restore stages its keys in the highest free ones."""
+
+OF_A_RESTORE = frozenset({"swapdb", "flushdb"})
+
+SHOWN = 3
+
+CAUSE = (
+    "When this server loads its append-only file, it checks each transaction against the "
+    "permissions of the default user, regardless of who sent it. It skips any command that the "
+    "default user is not allowed to run."
+)
+
+ALLOW = (
+    "If the default user is `off`, add `~* &* +@all` to the end of its line in the server's "
+    "configuration or ACL file. Nobody can log in as that user while it is off. If clients do "
+    "use the default user, give them their own user first"
+)
+
+
+def is_checking(info: Mapping[str, str]) -> bool:
+    """Return whether this server applies ACLs to transactions when it loads its AOF."""
+    release = servers.release_of(*servers.told(info))
+    if release is None or servers.other_product(info) or info.get("aof_enabled") != "1":
+        return False
+    return not release.is_too_old and release.version <= LAST_THAT_CHECKS[release.product]
+
+
+def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield diagnoses for restores undone by a restart, and for other skipped writes."""
+    stranded_queues = _stranded(activity)
+    for db, queues in stranded_queues.items():
+        yield _undone(activity, db, queues, commands)
+    # After a rewrite, the file matches memory again. Stranded jobs were already checked above.
+    is_explained = bool(stranded_queues) or activity.get_info_number("aof_rewrites") > 0
+    if _skipped(activity) - OF_A_RESTORE or (_has_skipped(activity) and not is_explained):
+        yield _was_skipped(activity, commands)
+    elif activity.denied_to_default:
+        yield _will_be_skipped(activity, commands)
+
+
+def _skipped(activity: ServerActivity) -> set[str]:
+    """Return the commands and keys that were denied at startup, according to ACL LOG."""
+    denials = activity.skipped_at_start
+    return set() if isinstance(denials, Unseen) else {denial.name for denial in denials}
+
+
+def _has_skipped(activity: ServerActivity) -> bool:
+    if not isinstance(activity.skipped_at_start, Unseen):
+        return bool(activity.skipped_at_start)
+    # Only errors sent to the AOF loader, a master or a replica count as unexpected.
+    unexpected = activity.get_info_number("unexpected_error_replies")
+    return 0 < unexpected <= replies.errors(activity.after, "NOPERM")
+
+
+def _stranded(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
+    """Return, by database, the restored queues that were left in a restore's staging database.
+
+    A later restart resets the statistics that show a skipped transaction. So these queues are
+    recognized by their location: the highest databases, which no client has selected.
+    """
+    selected_dbs = {client.db for client in activity.visible_clients}
+    non_empty_dbs = {
+        int(name[2:]) for name in activity.after if name[:2] == "db" and name[2:].isdecimal()
+    }
+    last_db = max(non_empty_dbs, default=0)
+    if not _has_skipped(activity):
+        if isinstance(activity.clients, Unseen):
+            return {}
+        last_db = max(last_db, LAST_DATABASE)
+    by_database: dict[int, list[QueueSamples]] = {}
+    for queue in activity.visible_queues:
+        db = queue.queue.db
+        if (
+            db
+            and db not in selected_dbs
+            and non_empty_dbs >= set(range(db, last_db + 1))
+            and _is_as_restored(queue)
+        ):
+            by_database.setdefault(db, []).append(queue)
+    return by_database
+
+
+def _is_as_restored(queue: QueueSamples) -> bool:
+    """Return whether a queue has jobs, and none was added since a restore raised its counter."""
+    sample = queue.after
+    is_raised = queue.is_examined and sample.counter - sample.highest >= SPARE_IDS
+    return is_raised and any(sample.counts.values())
+
+
+def _undone(
+    activity: ServerActivity, db: int, queues: Sequence[QueueSamples], commands: Commands
+) -> Diagnosis:
+    jobs = sum(sum(queue.after.counts.values()) for queue in queues)
+    names = listed([queue.queue.base for queue in queues], SHOWN)
+    evidence = (
+        f"database {db} has {counted(jobs, 'restored job')} from {names}, but no client uses that "
+        "database"
+    )
+    is_certain = "swapdb" in _skipped(activity)
+    if is_certain:
+        evidence += (
+            ". ACL LOG shows that SWAPDB was denied while the server loaded its append-only file"
+        )
+    return Diagnosis(
+        id="restore.undone",
+        severity=Severity.CRITICAL if is_certain else Severity.SERIOUS,
+        what="a restart has undone a restore"
+        if is_certain
+        else "a restart may have undone a restore",
+        seen=evidence,
+        why=f"Sturdis 0.1 used a transaction to swap restored keys into place. {CAUSE} The restored "
+        "keys then stay in a spare database, and the keys that they replaced come back.",
+        do="first rewrite the append-only file, so that the next start loads the current data:\n"
+        f"  {commands.redis('bgrewriteaof')}\n"
+        f"{_bring_back(db, _home(activity, queues), commands)}\n"
+        "Jobs that finished between the restore and the restart will run again, and paused queues "
+        "will stay paused\n"
+        f"Sturdis reports this problem until you empty database {db}. Check that database for "
+        "other keys before you do",
+    )
+
+
+def _home(activity: ServerActivity, stranded_queues: Sequence[QueueSamples]) -> int | None:
+    """Return the database where these queues are in use, or None for the connected one."""
+    staging_db, bases = stranded_queues[0].queue.db, {queue.queue.base for queue in stranded_queues}
+    worker_dbs = [
+        client.db for queue in stranded_queues for client in activity.get_named_clients(queue.queue)
+    ]
+    others = activity.visible_queues
+    key_dbs = [
+        queue.queue.db
+        for queue in others
+        if queue.queue.base in bases and queue.queue.db != staging_db and not _is_as_restored(queue)
+    ]
+    return next(iter((*worker_dbs, *key_dbs)), None)
+
+
+def _bring_back(staging_db: int, live_db: int | None, commands: Commands) -> str:
+    """Return the commands that merge a staging database's jobs into the live database."""
+    file = f"database-{staging_db}.jobs"
+    if commands.address is None:  # Only a URL can select a database to restore into.
+        number = str(live_db or 0)
+        restore_command = commands.sturdis(
+            "queues restore", file, "--source-db", number, "--new-ids"
+        )
+        return (
+            "Stop your producers and workers, then export the current jobs:\n"
+            f"  {commands.sturdis('queues export', '-o', file)}\n"
+            "Swap the restored keys into place:\n"
+            f"  {commands.redis('swapdb', number, str(staging_db))}\n"
+            f"If the export contains any jobs, add them back:\n  {restore_command}"
+        )
+    db = address.parse(commands.address).db if live_db is None else live_db
+    export = in_database(commands, staging_db, "queues export", "-o", file)
+    restore_command = in_database(
+        commands, db, "queues restore", file, "--source-db", str(staging_db), "--new-ids"
+    )
+    return (
+        f"Export the restored jobs from database {staging_db}:\n"
+        f"  {export}\n"
+        f"Add them to the jobs in database {db}:\n"
+        f"  {restore_command}"
+    )
+
+
+def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
+    if names := sorted(_skipped(activity)):
+        what = "the server skipped writes in its append-only file at startup"
+        evidence = (
+            f"ACL LOG shows that the default user was denied access to {listed(names, SHOWN)} "
+            "while the file was loading"
+        )
+    else:
+        what = "the server may have skipped writes in its append-only file at startup"
+        count = activity.get_info_number("unexpected_error_replies")
+        evidence = (
+            f"unexpected_error_replies is {count}, and the server counted at least as many NOPERM "
+            "errors. ACL LOG could not be read"
+        )
+    file = "since-the-start.jobs"
+    if activity.get_info_number("aof_rewrites"):
+        effect = (
+            "The file has been rewritten since then, so those writes can only be recovered from "
+            "a backup."
+        )
+        advice = (
+            f"fix the default user's permissions. {ALLOW}\n"
+            "Then reset the ACL log to clear this finding:\n"
+            f"  {commands.redis('acl', 'log', 'reset')}"
+        )
+    else:
+        effect = "The skipped writes are still in the file, but only until its next rewrite."
+        stop = commands.redis("config", "set", "auto-aof-rewrite-percentage", "0")
+        advice = (
+            f"turn off automatic rewrites immediately:\n  {stop}\n"
+            "Stop your producers and workers, and copy the data directory\n"
+            "Export the jobs that the server has now:\n"
+            f"  {commands.sturdis('queues export', '-o', file)}\n"
+            f"{ALLOW}\n"
+            "Restart the server, then add the exported jobs back:\n"
+            f"  {commands.sturdis('queues restore', file, '--new-ids')}\n"
+            "If job IDs were reused after the server skipped the writes, repair the queues:\n"
+            f"  {commands.sturdis('queues repair')}\n"
+            "The newer job keeps a reused ID. The older job then exists only in your copy of the "
+            "data directory"
+        )
+    why = f"{CAUSE} Nearly all BullMQ writes are stored in the file as transactions. {effect}"
+    return Diagnosis(
+        id="aof.skipped", severity=Severity.CRITICAL, what=what, seen=evidence, why=why, do=advice
+    )
+
+
+def _will_be_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
+    return Diagnosis(
+        id="aof.skipped",
+        severity=Severity.CRITICAL,
+        what="do not restart: the server would skip writes in its append-only file",
+        seen=f"the default user is not allowed to run {listed(activity.denied_to_default, SHOWN)} on "
+        "the queues' keys",
+        why=f"{CAUSE} Nearly all writes by BullMQ and `{sturdis()} queues` are stored in the file as "
+        "transactions, so a restart would lose their changes since the last rewrite.",
+        do="rewrite the append-only file to save the current data:\n"
+        f"  {commands.redis('bgrewriteaof')}\n"
+        f"{ALLOW}\n"
+        "Apply the same rules to the running server with ACL SETUSER",
+    )

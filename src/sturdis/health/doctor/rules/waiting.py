@@ -1,0 +1,295 @@
+"""Diagnose why waiting jobs are not being picked up."""
+
+import math
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import QueueSamples, ServerActivity
+from sturdis.health.doctor.history import Limits
+from sturdis.health.doctor.rules import memory, workers
+from sturdis.health.doctor.rules.advice import jobs_are, on_key, queue_task, since
+from sturdis.health.doctor.rules.workers import (
+    CHECK_SECONDS,
+    NOT_NOW,
+    RECONNECT_SECONDS,
+    WORKERS_SHOWN,
+)
+from sturdis.model.commands import Commands
+from sturdis.model.report import Severity
+from sturdis.text.units import counted, lasting
+
+__all__ = [
+    "CHECK_SECONDS", "LONG_SECONDS", "NOT_NOW", "RECONNECT_SECONDS", "WORKERS_SHOWN", "explain",
+]  # fmt: skip
+
+LONG_SECONDS = 600
+"""How long a rate limit or busy workers may block jobs before a note becomes a finding."""
+
+
+def explain(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis | str | None:
+    """Explain why a queue's jobs are not being picked up.
+
+    Returns:
+        A diagnosis, a note if the wait may be intentional, or None if the queue is not stuck.
+    """
+    if not queue.is_stuck or queue.after.is_paused:
+        return _paused(queue, activity, commands) if queue.is_stuck else None
+    worker_clients, times = activity.get_workers(queue.queue), queue.standstill
+    has_workers = bool(worker_clients) or times.checked is not None
+    can_evict = activity.after.get("maxmemory_policy", "").startswith("allkeys")  # No OOM errors
+    # At maxmemory, a new worker cannot fetch jobs or set `stalled-check`, so it can only be
+    # detected by its connection name.
+    if (
+        (has_workers or queue.queue in activity.producer_only_queues)
+        and memory.is_full(activity)
+        and not can_evict
+    ):
+        return _refused(queue, activity)
+    limit = _rate_limit(queue)
+    if limit is not None and has_workers and queue.history and queue.history.limits.is_reached:
+        return _limited(queue, limit, activity, commands)
+    if queue.is_at_concurrency and (has_workers or _may_be_served(queue, activity)):
+        return _maxed(queue, activity, commands)
+    if _is_busy(queue, activity):
+        return _busy(queue, activity, commands)
+    if limit is not None and has_workers:
+        return _limited(queue, limit, activity, commands)
+    return workers.explain(queue, activity, commands)
+
+
+def _rate_limit(queue: QueueSamples) -> float | None:
+    """Return the seconds until the limiter's window ends. BullMQ ignores a key without expiry."""
+    seconds = queue.standstill.limited
+    if seconds is None and queue.before.is_limited and not queue.after.is_limited:
+        return 0.0
+    return None if seconds == math.inf else seconds
+
+
+def _may_be_served(queue: QueueSamples, activity: ServerActivity) -> bool:
+    """Return whether a job may be locked by a worker with an unnamed connection."""
+    is_unknown = queue.after.active is None or activity.has_unnamed_clients
+    return queue.after.is_processing and is_unknown
+
+
+def _is_busy(queue: QueueSamples, activity: ServerActivity) -> bool:
+    """Return whether all workers are busy. A worker with a free slot is in a blocking read."""
+    worker_clients = activity.get_workers(queue.queue)
+    if not worker_clients:
+        return _may_be_served(queue, activity)
+    is_free = queue.history is not None and any(worker.is_blocked for worker in worker_clients)
+    if queue.after.is_processing:
+        return not is_free
+    # A worker with a blocked event loop is busy too, although its locks expire.
+    return bool(queue.after.active) and not any(worker.is_blocked for worker in worker_clients)
+
+
+STOP_ONE_WORKER = (
+    "If a shutdown handler calls queue.pause(), the next deployment will pause all workers again"
+)
+
+
+def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
+    waited, stuck_seconds = queue.standstill.waited, workers.unserved_for(queue)
+    oldest = f". The next job in line was added {lasting(waited)} ago" if waited else ""
+    # The pause event may be missing: Bull records no events, and BullMQ trims them.
+    pauses = queue.history.filter_events("paused") if queue.history else []
+    paused_seconds = (
+        min(pauses[-1].age, stuck_seconds)
+        if pauses and stuck_seconds is not None
+        else stuck_seconds
+    )
+    paused_by = queue.after.paused_by
+    quoted = paused_by.replace("`", "'")  # Text in backticks is never wrapped onto a new line.
+    close_advice = (
+        f"Call {'queue' if queue.after.is_bull else 'worker'}.close() in the handler instead"
+    )
+    cause = (
+        f"The queue was paused `{quoted}`"
+        if paused_by
+        else "A user or an application paused the queue"
+    )
+    return Diagnosis(
+        id="queue.paused",
+        severity=Severity.CRITICAL if (stuck_seconds or 0) >= LONG_SECONDS else Severity.MINOR,
+        what="jobs are waiting in a paused queue",
+        seen=f"{queue.name}: {jobs_are(queue.after.held)} waiting{oldest}",
+        why=f"{cause}. It stays paused until you resume it, even if the workers or the server restart.",
+        do="if the pause is no longer needed, resume the queue:\n"
+        f"  {queue_task(commands, 'resume', queue.queue)}"
+        + ("" if paused_by else f"\n{STOP_ONE_WORKER}. {close_advice}"),
+        since=since(activity, paused_seconds),
+        now=True,
+    )
+
+
+def _refused(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
+    return Diagnosis(
+        id="workers.refused",
+        severity=Severity.CRITICAL,
+        what="workers cannot pick up jobs because memory is full",
+        seen=f"{workers.standstill(queue, activity)}. Memory in use: {memory.used(activity)}",
+        why="Picking up a job requires a write, and Redis refuses writes when it reaches maxmemory.",
+        do=NOT_NOW,
+        since=since(activity, workers.unserved_for(queue)),
+    )
+
+
+HANGS = (
+    "they may be stuck on a request without a timeout, on a promise that never settles, or on "
+    "another job in the same queue"
+)
+
+FREE_SLOTS = (
+    "If the workers' total concurrency is higher than the number of active jobs, the workers are "
+    "stuck and need a restart"
+)
+
+RESTART = (
+    "If the jobs are stuck, restart the workers. The jobs will stall and then run again, unless "
+    "they exceed maxStalledCount (1 by default, 0 in n8n)\n"
+    "Add a timeout to the processor, so that a job cannot hang forever"
+)
+"""Advice about active jobs that never finish."""
+
+
+def _maxed(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
+    worker_clients = activity.get_workers(queue.queue)
+    limit, active_seconds = (
+        queue.history.limits.concurrency if queue.history else 0,
+        queue.standstill.busy,
+    )
+    evidence = (
+        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting because the queue has reached its "
+        f"global concurrency limit of {limit}"
+    )
+    if active_seconds is not None:
+        evidence += f". The most recent active job was picked up {lasting(active_seconds)} ago"
+    if free_workers := sum(worker.is_blocked for worker in worker_clients):
+        evidence += f". Workers with free slots: {free_workers} of {len(worker_clients)}"
+    if active_seconds is None or active_seconds < LONG_SECONDS:
+        return evidence
+    return Diagnosis(
+        id="queue.concurrency",
+        severity=Severity.SERIOUS,
+        what="jobs are blocked by the queue's global concurrency limit",
+        seen=evidence,
+        why="queue.setGlobalConcurrency() limits the number of active jobs across all workers, so "
+        "adding workers does not help. The limit is stored in Redis, and stays in effect after "
+        "you remove the call from your code.",
+        do="list the active jobs:\n"
+        f"  {_find_active(queue, commands)}\n"
+        f"{RESTART}\n"
+        "If the jobs are expected to take this long, increase the limit or call "
+        "queue.removeGlobalConcurrency()",
+        since=since(activity, min(active_seconds, queue.standstill.waited or active_seconds)),
+    )
+
+
+def _find_active(queue: QueueSamples, commands: Commands) -> str:
+    return queue_task(commands, "find", queue.queue, "--state", "active")
+
+
+CALL_DONE = (
+    "No completed job was found. If the processor takes a second parameter, Bull waits for "
+    "done() to be called, even in an async function. Call done(), or remove that parameter"
+)
+
+
+def _may_lack_done(queue: QueueSamples) -> bool:
+    after = queue.after
+    return after.is_bull and after.is_processing and not after.counts.get("completed")
+
+
+def _busy(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis | str | None:
+    worker_clients = activity.get_workers(queue.queue)
+    times, active = queue.standstill, queue.after.counts.get("active", 0)
+    if times.busy is None:
+        return None
+    evidence = (
+        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting while the workers are busy with "
+        f"{counted(active, 'active job')}. The most recent active job was picked up "
+        f"{lasting(times.busy)} ago"
+    )
+    if not worker_clients:
+        evidence += (
+            ". No connection is identified as a worker, so the workers may have just stopped"
+        )
+    done_advice = f"{CALL_DONE}\n" if _may_lack_done(queue) else ""
+    hang_causes = (
+        f"{HANGS}. The processor may also never call done()" if queue.after.is_bull else HANGS
+    )
+    if times.busy < LONG_SECONDS:
+        return (
+            f"{evidence}.\n"
+            f"{done_advice}If the active jobs should have finished by now, {hang_causes}. {FREE_SLOTS}"
+        )
+    return Diagnosis(
+        id="workers.busy",
+        severity=Severity.SERIOUS,
+        what="jobs are waiting because all workers are busy with long-running jobs",
+        seen=evidence,
+        why=(
+            "The active jobs still hold their locks. If they are not expected to take this long, "
+            f"{hang_causes}. {FREE_SLOTS}."
+        )
+        if queue.after.is_processing
+        else (
+            "The locks on the active jobs have expired, although the workers are connected. The "
+            "workers are either blocked by CPU-intensive code or stuck."
+        ),
+        do="list the active jobs:\n"
+        f"  {_find_active(queue, commands)}\n"
+        f"{done_advice}{RESTART}\n"
+        "If the jobs are expected to take this long, run more workers or increase their "
+        "concurrency",
+        since=since(activity, min(times.busy, times.waited or times.busy)),
+    )
+
+
+def limit_option(queue: QueueSamples) -> str:
+    """Return the option or call with which the application sets this queue's rate limit."""
+    limits = queue.history.limits if queue.history else Limits()
+    if limits.is_manual:
+        return "rateLimit()"
+    if limits.rate:
+        return "queue.setGlobalRateLimit()"
+    owner = "queue's" if queue.after.is_bull else "workers'"
+    return f"the {owner} limiter option"
+
+
+def _limited(
+    queue: QueueSamples, seconds: float, activity: ServerActivity, commands: Commands
+) -> Diagnosis | str:
+    limits = queue.history.limits if queue.history else Limits()
+    evidence = (
+        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for the rate limit, which expires "
+        f"in {lasting(seconds)}"
+    )
+    why = "The queue has processed as many jobs as its limiter allows in the current time window."
+    if limits.is_manual:
+        evidence += " (set by rateLimit())"
+        why = (
+            "The application called rateLimit(). Its argument is a duration in milliseconds, not "
+            "a timestamp."
+        )
+    elif limits.used:
+        evidence += f" ({counted(limits.used, 'job')} in the current window)"
+    if seconds < LONG_SECONDS:
+        return evidence
+    clear_command = on_key(commands, queue.queue, "del", "limiter")
+    return Diagnosis(
+        id="queue.limited",
+        severity=Severity.MINOR,
+        what="jobs are blocked by a rate limit",
+        seen=evidence,
+        why=why,
+        do="if this is not intended, clear the current limit:\n"
+        f"  {clear_command}\n"
+        "Then restart the workers that remain idle\n"
+        f"Your application sets the limit with {limit_option(queue)}, so change it there too",
+        since=since(activity, workers.unserved_for(queue)),
+        now=True,
+    )

@@ -1,0 +1,292 @@
+"""Turns doctor's findings and the history of each queue into alerts, and entries of the digest.
+
+Invariant: a queue has at most one alert for waiting jobs (waiting.py) and one for failing jobs
+(failing.py). Doctor's findings explain these symptoms instead of raising separate alerts. Unusual
+but harmless conditions go into the daily digest.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnosis, ranked
+from sturdis.health.doctor.history import DAY, HOUR
+from sturdis.health.doctor.rules import queue_rules
+from sturdis.health.doctor.rules.advice import possible
+from sturdis.health.watch.alerting import delayed, failing, safety_net, waiting
+from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN, QueueContext
+from sturdis.health.watch.notices import FAILING, WAITING, symptom_of
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.stats.event_counts import Tally, without_ids
+from sturdis.health.watch.stats.record import Schedule
+from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
+from sturdis.model.commands import Commands
+from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
+from sturdis.text.units import lasting, listed
+
+logger = Logger(__name__)
+
+SCHEDULER_GONE = "schedulers.gone"
+PRODUCER_STOPPED = "producer.stopped"
+
+FOLLOW_A_STOP = {"jobs.absent", "schedulers.overdue"}
+"""Findings that are redundant while the queue already has an alert for waiting jobs."""
+
+LAPSE_SECONDS = 7 * DAY
+"""Time after which a missing scheduler is assumed to be removed on purpose."""
+
+
+def judge_round(
+    round_: Round,
+    tallies: Mapping[str, tuple[Tally, float]],
+    notified: Iterable[Diagnosis],
+    expectations: Expectations,
+    commands: Commands,
+) -> Round:
+    """Apply the alert rules to a check's findings, and add each queue's job statistics.
+
+    Args:
+        round_: The check, containing doctor's findings.
+        tallies: The event counts and server time for each queue whose events are read.
+        notified: The open findings that have already been sent.
+        expectations: The user's per-queue rules.
+        commands: Builds the suggested commands.
+    """
+    by_queue: dict[str, list[Diagnosis]] = defaultdict(list)
+    for finding in round_.diagnoses.found:
+        by_queue[finding.place].append(finding)
+    incidents: dict[str, dict[str, Diagnosis]] = defaultdict(dict)
+    for finding in notified:
+        incidents[finding.place][symptom_of(finding)] = finding
+
+    activity = {}
+    unusual = []
+    affected = {}
+    suspected: list[Diagnosis] = []
+    lapsed: set[tuple[str, str]] = set()
+    certain: set[tuple[str, str]] = set()
+    for name in sorted(tallies.keys() & round_.queues.keys()):
+        counts, now = tallies[name]
+        samples = round_.queues[name]
+        samples = replace(samples, expected=expectations.for_queue(samples.queue))
+        activity[name] = counts.end_round(samples.after, now)
+        context = QueueContext(
+            queue=samples,
+            record=counts.record,
+            activity=activity[name],
+            now=now,
+            every=counts.every,
+            commands=commands,
+            notified=incidents[name],
+            workers=round_.get_workers(samples) if round_.can_list_all_workers(samples) else None,
+            is_server_stopped=round_.is_stopped,
+        )
+        alerts = judge(context, by_queue[name])
+        _log_decision(context, by_queue[name], alerts)
+        by_queue[name] = [finding.with_queue(samples.queue) for finding in alerts]
+        unusual += [finding.with_queue(samples.queue) for finding in context.unusual]
+        affected[name] = context.affected
+        if not samples.is_examined:
+            suspected += (
+                finding.with_queue(samples.queue) for finding in safety_net.from_counts(context)
+            )
+        lapsed.update((symptom, name) for symptom in context.lapsed)
+        certain.update((symptom, name) for symptom in context.certain)
+
+    findings = ranked([finding for name in sorted(by_queue) for finding in by_queue[name]])
+    return replace(
+        round_,
+        diagnoses=replace(round_.diagnoses, found=findings),
+        activity=activity,
+        lapsed=frozenset(lapsed),
+        certain=frozenset(certain),
+        unusual=unusual,
+        affected=affected,
+        suspected=suspected,
+    )
+
+
+def _log_decision(
+    context: QueueContext, doctor_findings: Sequence[Diagnosis], alerts: Sequence[Diagnosis]
+) -> None:
+    if logger.is_enabled:
+        logger.debug(
+            "%s: waiting=%d wait=%.0fs all_events=%s doctor=%s kept=%s digest=%s",
+            context.queue.name,
+            context.queue.after.waiting,
+            context.activity.wait,
+            context.activity.is_complete,
+            [finding.id for finding in doctor_findings],
+            [finding.id for finding in alerts],
+            [finding.id for finding in context.unusual],
+        )
+
+
+def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
+    """Return the findings of a queue. Those with the same symptom become one alert."""
+    waiting_findings = [finding for finding in from_doctor if symptom_of(finding) == WAITING]
+    failure_findings = [finding for finding in from_doctor if symptom_of(finding) == FAILING]
+    others = [finding for finding in from_doctor if symptom_of(finding) not in (WAITING, FAILING)]
+    others = _with_absent(others, context)
+    others += _scheduler_gone(context)
+    _note_quiet_producer(context)
+
+    # Failures come first, because they can be the reason why other jobs wait.
+    failing_alerts = failing.judge(context, failure_findings)
+    is_failing = bool(failing_alerts) and _fails_right_now(context)
+    waiting_alert = waiting.judge(context, waiting_findings, is_failing=is_failing)
+    is_postponed = any(finding.id == "jobs.postponed" for finding in others)
+    is_in_backoff = bool(failing_alerts) and context.activity.retrying != 0
+    delayed_alert = delayed.judge(context, is_explained=is_postponed or is_in_backoff)
+
+    alerts = (waiting_alert, *failing_alerts, delayed_alert, *others)
+    findings = [finding for finding in alerts if finding]
+    if waiting_alert is None:
+        return findings
+    # An alert that was already sent stays, or it would look resolved.
+    consequences = FOLLOW_A_STOP - context.notified.keys()
+    return [finding for finding in findings if finding.id not in consequences]
+
+
+def _fails_right_now(context: QueueContext) -> bool:
+    record = context.record
+    if context.now - (record.total.last_failed or 0) < context.late_seconds:
+        return True
+    # Jobs that retry or stall have not reached `failed` yet, but they occupy the workers.
+    return bool(record.first_put_back) or record.is_stalling_repeatedly(context.now)
+
+
+def _last_completed(context: QueueContext, name: str) -> float:
+    """Return when a job with this name last completed; 0 if that was never observed."""
+    if name == ANY_NAME:
+        return context.record.total.last_completed or 0
+    return context.record.last_completed.get(without_ids(name), 0)
+
+
+def _with_absent(findings: list[Diagnosis], context: QueueContext) -> list[Diagnosis]:
+    """Add a finding for each job that missed its `runsEvery` expectation.
+
+    `doctor`'s own finding is preferred, since it may reach further back.
+    """
+    record = context.record
+    doctor_findings = {
+        finding.subjects: finding for finding in findings if finding.id == "jobs.absent"
+    }
+    findings = [finding for finding in findings if finding.id != "jobs.absent"]
+    job_names = {*record.names, *(schedule.job_name for schedule in record.schedules.values())}
+    for name, interval in context.queue.expected.runs_every.items():
+        if context.now - _last_completed(context, name) <= interval:
+            continue
+        finding = doctor_findings.get((queue_rules.job_named(name),)) or _missed_run(
+            context, name, interval
+        )
+        if finding:
+            findings.append(queue_rules.with_spelling(finding, without_ids(name), job_names))
+    return findings
+
+
+def _missed_run(context: QueueContext, name: str, interval: float) -> Diagnosis | None:
+    """Return the finding for a job that was not seen to complete within its interval."""
+    last_run = max(_last_completed(context, name), context.record.since)
+    open_alert = context.notified.get("jobs.absent")
+    is_open = open_alert is not None and queue_rules.job_named(name) in open_alert.subjects
+    # It may have run while events were missed. That prevents an alert, but does not resolve one.
+    if not is_open:
+        last_run = max(last_run, context.record.last_gap)
+        if context.now - last_run <= interval:
+            return None
+    absent_seconds = context.now - last_run
+    return queue_rules.no_run(
+        context.queue,
+        name,
+        silence=absent_seconds,
+        began=last_run + interval,
+        commands=context.commands,
+    )
+
+
+def _scheduler_gone(context: QueueContext) -> Iterator[Diagnosis]:
+    """Report missing permanent schedulers, and stop tracking other removed schedulers."""
+    schedules = context.record.schedules
+    missing = []
+    for member, schedule in [*schedules.items()]:
+        absent_seconds = context.now - schedule.last_seen
+        # A deployment may remove all schedulers, and add them again.
+        if not schedule.is_gone or absent_seconds < min(
+            waiting.DEPLOYMENT_SECONDS, 2 * context.every
+        ):
+            continue
+        if absent_seconds > LAPSE_SECONDS:
+            # Nobody has added it again, so it was removed on purpose.
+            context.lapsed.add(SCHEDULER_GONE)
+            del schedules[member]
+        elif _was_permanent(schedule, context):
+            missing.append(schedule)
+        else:
+            if not schedule.is_finite:
+                context.unusual.append(_gone([schedule], context))
+            del schedules[member]
+    if missing:
+        yield _gone(sorted(missing, key=lambda schedule: -schedule.last_seen), context)
+
+
+def _was_permanent(schedule: Schedule, context: QueueContext) -> bool:
+    """Return whether a missing scheduler was meant to be permanent."""
+    open_alert = context.notified.get(SCHEDULER_GONE)
+    if open_alert and f"scheduler {schedule.title}" in open_alert.subjects:
+        return True
+    # It had a limit or an end date, or had already stopped firing.
+    if schedule.is_finite or schedule.next_run < schedule.last_seen - HOUR:
+        return False
+    # Similar schedulers remain, so the application adds and removes them, such as one per customer.
+    if not all(other.is_gone for other in context.record.find_sibling_schedulers(schedule)):
+        return False
+    existed_at_start = schedule.first_seen - context.record.watched_since < 1
+    return existed_at_start or schedule.last_seen - schedule.first_seen >= DAY
+
+
+def _gone(schedules: Sequence[Schedule], context: QueueContext) -> Diagnosis:
+    titles = [schedule.title for schedule in schedules]
+    causes = (
+        "the application removed the scheduler",
+        "Redis lost it, and the application has not added it again",
+    )
+    return Diagnosis(
+        id=SCHEDULER_GONE,
+        severity=Severity.SERIOUS,
+        what="a job scheduler is missing" if len(titles) == 1 else "job schedulers are missing",
+        seen=f"{context.queue.name}: {listed(titles, MAX_NAMES_SHOWN)}, last seen "
+        f"{lasting(context.now - schedules[0].last_seen)} ago",
+        why=f"The scheduled jobs no longer run.\n{possible(causes)}",
+        do="add the scheduler again, with upsertJobScheduler() or the repeat option of add()\n"
+        "If it was removed on purpose, "
+        f"pass {queue_rules.ignoring(context.queue.queue, SCHEDULER_GONE)}",
+        since=schedules[-1].last_seen,
+        subjects=tuple(f"scheduler {title}" for title in titles),
+    )
+
+
+def _note_quiet_producer(context: QueueContext) -> None:
+    """Add an idle producer to the digest instead of alerting, since it may be a holiday."""
+    arrivals = context.record.arrivals
+    open_alert = context.notified.get(PRODUCER_STOPPED)
+    # Close an alert that 0.3.0 has left open.
+    if open_alert and arrivals.last <= (open_alert.since or 0):
+        context.lapsed.add(PRODUCER_STOPPED)
+    if context.queue.expected.runs_every or not arrivals.is_quiet(context.now, context.every):
+        return
+    hint = queue_rules.option(context.queue.queue, "runsEvery=1h")
+    finding = Diagnosis(
+        id=PRODUCER_STOPPED,
+        severity=Severity.MINOR,
+        what="no new jobs are being added",
+        seen=f"{context.queue.name}: no job was added for {lasting(context.now - arrivals.last)}",
+        why=possible(
+            ("there is no work", "the producer has stopped", "the producer uses another queue")
+        ),
+        do=f"check the log of the application that adds these jobs\nTo get an alert, pass {hint}",
+        since=arrivals.last,
+    )
+    context.unusual.append(finding)

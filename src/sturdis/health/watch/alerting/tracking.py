@@ -1,0 +1,440 @@
+"""Decides when to send alerts, reminders and resolutions.
+
+Invariant: an alert is only resolved by checks that could have detected it. If a check cannot read
+the relevant data, the alert stays open.
+
+The findings of a queue that share a symptom are one incident, which is tracked under one key.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import QueueSamples
+from sturdis.health.doctor.history import History
+from sturdis.health.watch import advice, notices
+from sturdis.health.watch.activity import QueueActivity
+from sturdis.health.watch.alerting import recovery, resolution
+from sturdis.health.watch.alerting.queue_context import ALL_JOBS
+from sturdis.health.watch.alerting.resolution import IncidentCounts
+from sturdis.health.watch.notices import (
+    ANOTHER_IS_OPEN,
+    Kind,
+    Notice,
+    is_problem,
+    key_of,
+    symptom_of,
+    urgency,
+)
+from sturdis.health.watch.rounds import SAMPLED, UNREACHABLE, Round
+from sturdis.model.commands import PLAIN, Commands
+from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
+from sturdis.text.units import listed
+
+logger = Logger(__name__)
+
+HOLD = 2
+"""Number of consecutive checks required to send an alert, and to resolve it."""
+
+FLAPPING_HOLD = 15
+"""Number of clean checks required to resolve a recurring finding. Doubles on each recurrence."""
+
+LONGEST_HOLD = 480
+
+REMEMBERED = 60
+"""A finding that reappears within this many checks of being resolved is considered flapping."""
+
+EASED_ROUNDS = 5
+"""After this many checks at a lower urgency, a server problem alerts again if it worsens. Doubles
+on each de-escalation."""
+
+FLAPS = "A similar alert ended recently, so this one stays open until {} checks find no problem."
+
+ALSO = "Newly affected: {}."
+
+SUBJECTS_NAMED = 5
+
+DOUBTS = {
+    **dict.fromkeys(ids_with(Trait.NO_FETCH) - {"clients.hung"}, notices.NOT_FETCHED),
+    **dict.fromkeys(ids_with(Trait.FAILS_JOBS) | {"jobs.stalled"}, notices.NOT_COMPLETED),
+    "queue.paused": notices.STILL_PAUSED,
+}
+"""Findings that can disappear without being fixed, each with the note to send in that case."""
+
+
+class Tracked(Struct, frozen=True):
+    """A finding and its notification state across rounds.
+
+    A field's `name` is its key in `state.json`, which must not change.
+    """
+
+    finding: Diagnosis
+    """The finding as it was last detected, with `since` set."""
+    blind_spots: frozenset[str] = frozenset()
+    """Monitoring gaps that do not block resolution, because the finding was detected despite them.
+    """
+    consecutive_rounds: int = field(default=0, name="held")
+    """Number of consecutive checks that detected the finding at the same urgency, or 0 if the last
+    check did not."""
+    absent: int = 0
+    """Rounds that have confirmed the finding's absence since it was last detected."""
+    notified_urgency: int = field(default=0, name="told")
+    """The highest urgency sent so far, or 0 if the alert is unsent or resolved."""
+    notified_at: float = field(default=0.0, name="told_at")
+    ends: int = 0
+    """How often it has been resolved, as a measure of flapping."""
+    seen_at: float = 0.0
+    """The end time of the last round that detected the finding."""
+    is_deleted: bool = False
+    """Whether the queue has since lost jobs, which clears the finding without fixing the cause."""
+    is_cured: bool = False
+    """Whether a later round has observed the queue working again."""
+    toll: IncidentCounts | None = None
+    """The queue's job outcomes while the finding has been open."""
+    has_lapsed: bool = False
+    """Whether the finding expired without being fixed."""
+    notified_subjects: Mapping[str, int] = field(default_factory=dict, name="told_subjects")
+    """Maps each reported job name or scheduler to the number of consecutive checks it has been
+    absent."""
+    new_subjects: tuple[str, ...] = ()
+    """Confirmed job names and schedulers that have not yet appeared in a notification."""
+    notified_as: Diagnosis | None = None
+    """The finding as it was last sent. The resolution notice refers to this version."""
+    easings: int = 0
+    """Number of times the finding was de-escalated without being resolved."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the finding was detected in the last check or has an unresolved alert."""
+        return bool(self.consecutive_rounds or self.notified_urgency)
+
+    @property
+    def checks_to_resolve(self) -> int:
+        """How many rounds must confirm the finding's absence before it counts as resolved."""
+        if self.ends:
+            doublings = min(self.ends - 1, 10)
+            return min(LONGEST_HOLD, FLAPPING_HOLD << doublings)
+        # An outage is resolved at once, so that the restart appears in the same message.
+        return 1 if self.finding.id == UNREACHABLE else HOLD
+
+
+def advance(
+    tracked: Mapping[str, Tracked],
+    round_: Round,
+    findings: Iterable[Diagnosis],
+    repeat_seconds: float,
+    emptied: Collection[str] = (),
+    *,
+    commands: Commands = PLAIN,
+) -> tuple[dict[str, Tracked], list[Notice]]:
+    """Return the tracked findings after a round, and the notices to send.
+
+    Args:
+        tracked: The tracked findings before this check.
+        round_: The current check.
+        findings: The findings that are not ignored, most severe first.
+        repeat_seconds: The reminder interval for critical findings.
+        emptied: The queues that have lost jobs since the previous check.
+        commands: Builds the retry commands in resolution notices.
+    """
+    current = _current(tracked, findings)
+    updated = {}
+    due_notices = []
+    for key in {**current, **tracked}:
+        entry: Tracked | None
+        if key in current:
+            entry = _eased(_after_detection(tracked.get(key), current[key], round_))
+            if kind := _notice_due(entry, round_, repeat_seconds):
+                notice = Notice(kind, round_.at, entry.finding, _remark(entry), incident=key)
+                is_escalation = bool(entry.notified_urgency) and kind != "reminder"
+                due_notices.append(replace(notice, is_escalation=is_escalation))
+                entry = _mark_notified(entry, round_.at)
+        else:
+            entry = _after_absence(tracked[key], round_)
+            if entry and entry.finding.place in emptied:
+                entry = replace(entry, is_deleted=True)
+            if entry and entry.notified_urgency and entry.absent >= entry.checks_to_resolve:
+                _log(entry, "resolved")
+                due_notices.append(replace(_resolution(entry, round_, commands), incident=key))
+                entry = replace(entry, notified_urgency=0, absent=0, ends=entry.ends + 1, toll=None)
+        if entry:
+            updated[key] = entry
+    still_open = [other.finding for other in updated.values() if other.notified_urgency]
+    return updated, [_with_open_problems(notice, still_open) for notice in due_notices]
+
+
+def _log(tracked: Tracked, decision: str) -> None:
+    logger.debug(
+        "%s on %s: %s", tracked.finding.id, tracked.finding.place or "the server", decision
+    )
+
+
+def _current(tracked: Mapping[str, Tracked], findings: Iterable[Diagnosis]) -> dict[str, Diagnosis]:
+    """Index findings by key. A symptom keeps its key even if its cause changes."""
+    by_urgency = sorted(tracked.items(), key=lambda item: item[1].notified_urgency)
+    keys = {(symptom_of(old.finding), old.finding.place): key for key, old in by_urgency}
+    current: dict[str, Diagnosis] = {}
+    for finding in findings:
+        key = key_of(finding)
+        symptom = symptom_of(finding)
+        if symptom in (notices.WAITING, notices.FAILING):
+            key = keys.setdefault((symptom, finding.place), key)
+        current[key] = _merged(current[key], finding) if key in current else finding
+    return current
+
+
+def _with_open_problems(notice: Notice, still_open: Iterable[Diagnosis]) -> Notice:
+    """Add related open problems to a resolution, so that it is not read as an all-clear."""
+    if notice.kind != "resolved":
+        return notice
+    resolved_finding = notice.finding
+    others = [
+        finding.what
+        for finding in still_open
+        if (finding.place or finding.id, finding.node)
+        == (resolved_finding.place or resolved_finding.id, resolved_finding.node)
+        and is_problem(finding)
+    ]
+    if not others:
+        return notice
+    note = f"Still open: {'; '.join(others)}. {notice.note}".rstrip()
+    outcome = notice.effective_outcome if notice.needs_attention else ANOTHER_IS_OPEN
+    return replace(notice, note=note, outcome=outcome)
+
+
+def _merged(first: Diagnosis, other: Diagnosis) -> Diagnosis:
+    """Return one finding for two with the same key: the first, with the subjects of both."""
+    if set(other.subjects) <= set(first.subjects):
+        return first
+    has_job_names = first.job_names and other.job_names
+    return replace(
+        first,
+        seen=f"{first.seen}\n{other.seen.removeprefix(f'{other.place}: ')}",
+        do=advice.merged((first.do, other.do)),
+        subjects=(*first.subjects, *other.subjects),
+        job_names=(*first.job_names, *other.job_names) if has_job_names else (),
+    )
+
+
+def _mark_notified(tracked: Tracked, now: float) -> Tracked:
+    subjects = {**tracked.notified_subjects, **dict.fromkeys(tracked.finding.subjects, 0)}
+    return replace(
+        tracked,
+        notified_urgency=max(tracked.notified_urgency, urgency(tracked.finding)),
+        notified_at=now,
+        notified_as=tracked.finding,
+        notified_subjects=subjects,
+        new_subjects=(),
+    )
+
+
+def awaits_full_check(tracked: Tracked, round_: Round) -> bool:
+    """Return whether a finding is only still open because keys were sampled, not scanned."""
+    spots = round_.get_blind_spots(tracked.finding) - tracked.blind_spots
+    is_ending = tracked.notified_urgency and not tracked.consecutive_rounds
+    return bool(is_ending and spots and spots <= SAMPLED)
+
+
+def _remark(tracked: Tracked) -> str:
+    """Return a note if the finding is flapping or affects new jobs or schedulers."""
+    if tracked.ends and not tracked.notified_urgency:
+        return FLAPS.format(tracked.checks_to_resolve)
+    if tracked.notified_urgency and tracked.new_subjects:
+        names = [
+            "the whole queue" if subject == ALL_JOBS else subject
+            for subject in tracked.new_subjects
+        ]
+        return ALSO.format(listed(names, SUBJECTS_NAMED))
+    return ""
+
+
+def _resolution(tracked: Tracked, round_: Round, commands: Commands) -> Notice:
+    """Return the notice that a finding has ended, with how it ended and what is left to do."""
+    finding = tracked.notified_as or tracked.finding
+    note = _resolution_note(tracked)
+    notice = Notice(
+        "resolved", round_.at, finding, note, outcome=notices.DOUBTFUL_ENDS.get(note, "")
+    )
+    notice = replace(notice, recovery=recovery.describe(finding, note, round_))
+    if tracked.toll and is_problem(finding):
+        return resolution.with_remains(notice, tracked.toll, round_, commands)
+    return notice
+
+
+def _resolution_note(tracked: Tracked) -> str:
+    if tracked.is_deleted:
+        return notices.DELETED
+    if tracked.has_lapsed:
+        return notices.LAPSED
+    if tracked.finding.id == "archive" and tracked.finding.now:
+        return notices.SETTLED
+    if tracked.finding.id in ("keys.evicted", "keys.flushed"):
+        return notices.STOPPED
+    return "" if tracked.is_cured else DOUBTS.get(tracked.finding.id, "")
+
+
+def _after_detection(previous: Tracked | None, finding: Diagnosis, round_: Round) -> Tracked:
+    """Update a finding that this round detected."""
+    previous = previous or Tracked(finding)
+
+    # An open incident keeps its start and its counts.
+    since = finding.since
+    counts = None
+    if previous.is_open:
+        since = previous.finding.since
+        counts = previous.toll
+
+    consecutive_rounds = previous.consecutive_rounds + 1
+    notified_as = None
+    if previous.notified_urgency:
+        notified_as = previous.notified_as or previous.finding
+        # A change of urgency must be confirmed like a new finding.
+        if urgency(previous.finding) != urgency(finding):
+            consecutive_rounds = 1
+
+    notified_subjects = _notified_subjects(previous, finding)
+    confirmed = _confirmed_subjects(previous, finding, round_)
+    return replace(
+        previous,
+        finding=replace(finding, since=since or round_.at),
+        blind_spots=round_.get_ignorable_blind_spots(finding),
+        consecutive_rounds=consecutive_rounds,
+        absent=0,
+        seen_at=round_.at,
+        is_deleted=False,
+        is_cured=False,
+        toll=resolution.with_round(counts, finding, round_),
+        has_lapsed=False,
+        notified_as=notified_as,
+        notified_subjects=notified_subjects,
+        new_subjects=tuple(subject for subject in confirmed if subject not in notified_subjects),
+    )
+
+
+def _eased(tracked: Tracked) -> Tracked:
+    """Lower a server problem's recorded urgency, so that it alerts again if it worsens.
+
+    Memory or connections can run out again while the earlier warning is still open.
+    """
+    level = urgency(tracked.finding)
+    if tracked.finding.queue or level >= tracked.notified_urgency:
+        return tracked
+    if tracked.consecutive_rounds < min(LONGEST_HOLD, EASED_ROUNDS << tracked.easings):
+        return tracked
+    _log(tracked, "less urgent now, so a relapse will be sent")
+    return replace(tracked, notified_urgency=level, easings=tracked.easings + 1)
+
+
+def _notified_subjects(previous: Tracked, finding: Diagnosis) -> dict[str, int]:
+    """Return the subjects already reported, with how many checks each has been absent."""
+    if not previous.notified_urgency:
+        return {}
+    subjects = {}
+    for subject, absent in previous.notified_subjects.items():
+        # A flapping subject is notified again only after a long absence.
+        if absent < FLAPPING_HOLD:
+            subjects[subject] = 0 if subject in finding.subjects else absent + 1
+    # Alerts sent by version 0.3.0 were stored with different subjects.
+    if not previous.notified_as and finding.id == "jobs.failing":
+        subjects |= dict.fromkeys(finding.subjects, 0)
+    return subjects
+
+
+def _confirmed_subjects(previous: Tracked, finding: Diagnosis, round_: Round) -> list[str]:
+    """Return the subjects that are certain, or that the previous round detected too."""
+    if _is_certain(finding, round_):
+        return [*finding.subjects]
+    if not previous.consecutive_rounds:
+        return []
+    return [subject for subject in finding.subjects if subject in previous.finding.subjects]
+
+
+def _is_certain(finding: Diagnosis, round_: Round) -> bool:
+    return (symptom_of(finding), finding.place) in round_.certain
+
+
+def _notice_due(tracked: Tracked, round_: Round, repeat_seconds: float) -> Kind | None:
+    finding = tracked.finding
+    if tracked.consecutive_rounds < HOLD and not _is_certain(finding, round_):
+        _log(tracked, "not sent until the next check confirms it")
+        return None
+    if urgency(finding) > tracked.notified_urgency or tracked.new_subjects:
+        _log(tracked, f"to be sent, because {_what_changed(tracked)}")
+        return "problem" if is_problem(finding) else "risk"
+    is_critical = finding.is_active_problem and finding.severity is Severity.CRITICAL
+    if is_critical and round_.at - tracked.notified_at >= repeat_seconds:
+        _log(tracked, "a reminder is due")
+        return "reminder"
+    _log(tracked, "already sent")
+    return None
+
+
+def _what_changed(tracked: Tracked) -> str:
+    if not tracked.notified_urgency:
+        return "it is new"
+    if tracked.new_subjects:
+        return "it affects more than before"
+    return "it is more urgent than before"
+
+
+def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
+    """Update a finding that this round did not detect. Return None to forget it."""
+    finding = tracked.finding
+
+    # No alert is open. A resolved finding is remembered for a while, to detect flapping.
+    if not tracked.notified_urgency:
+        if tracked.ends and tracked.absent < REMEMBERED:
+            return replace(tracked, consecutive_rounds=0, absent=tracked.absent + 1)
+        return None
+
+    is_ruled_out = round_.can_rule_out(finding, tracked.blind_spots)
+    if not is_ruled_out:
+        _log(tracked, "stays open, because this check could not have detected it")
+    elif round_.has_all_keys:
+        # After one full key scan, sampled checks are enough to confirm the resolution.
+        tracked = replace(tracked, blind_spots=tracked.blind_spots | SAMPLED)
+
+    # Some findings can disappear without a fix. If there are jobs to run, wait for their outcome.
+    has_lapsed = tracked.has_lapsed or (symptom_of(finding), finding.place) in round_.lapsed
+    needs_evidence = finding.id in DOUBTS and not tracked.is_cured and not has_lapsed
+    queue = round_.queues.get(finding.place)
+    if queue and needs_evidence:
+        tracked = replace(tracked, is_cured=_works_again(tracked, queue, round_))
+        has_work = queue.after.waiting or queue.after.held or queue.after.counts.get("active")
+        if has_work and not tracked.is_cured:
+            _log(tracked, "stays open until the queue is seen to work again")
+            is_ruled_out = False
+
+    if is_ruled_out:
+        tracked = replace(tracked, absent=tracked.absent + 1)
+    return replace(
+        tracked,
+        consecutive_rounds=0,
+        toll=resolution.with_round(tracked.toll, finding, round_),
+        has_lapsed=has_lapsed,
+    )
+
+
+def _works_again(tracked: Tracked, queue: QueueSamples, round_: Round) -> bool:
+    """Return whether the queue resumed, started or completed a job, as the finding requires."""
+    finding = tracked.finding
+    history = queue.history or History()
+    activity = round_.activity.get(finding.place, QueueActivity())
+    if DOUBTS[finding.id] == notices.STILL_PAUSED:
+        return not queue.after.is_paused
+    if DOUBTS[finding.id] == notices.NOT_COMPLETED:
+        completion_times = [round_.at - age for age in history.completions]
+        last = max([activity.total.last_completed or 0, *completion_times])
+        return bool(activity.recent.completed) or last > (finding.since or 0)
+
+    if activity.started:
+        return True
+    # Allow an extra second, since rounds vary in length.
+    since_detection = round_.at - tracked.seen_at + 1
+    if history.last_activity_age is not None and history.last_activity_age < since_detection:
+        return True
+    return finding.id == "workers.none" and bool(round_.get_workers(queue))

@@ -1,0 +1,252 @@
+"""Inspects the keys that refer to jobs: flows, schedulers and deduplication keys."""
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from sturdis.access.bullmq import flows, schedulers
+from sturdis.access.bullmq.lists import without_markers
+from sturdis.access.bullmq.reader import scan_members
+from sturdis.access.redis import budget
+from sturdis.access.redis.client import ask, ask_each
+from sturdis.model.bullmq import bullmq_versions, invariants, layout
+from sturdis.model.bullmq import schedulers as model
+from sturdis.model.bullmq.failures import error_line
+from sturdis.model.bullmq.invariants import JobFields
+from sturdis.model.bullmq.problems import Kind
+from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler
+from sturdis.model.replies import count, strings, text
+from sturdis.queues.check import evidence as check_evidence
+from sturdis.queues.check.index import BATCH, Finding
+from sturdis.queues.check.jobs import fields_command, to_fields
+from sturdis.queues.check.states import CheckedQueue
+from sturdis.text.units import lasting, printable
+
+SAMPLED_SCHEDULERS = 1_000
+"""Maximum number of schedulers read per queue when the check has a time limit."""
+
+EVENT_PAGES = 24
+"""Pages of the events stream to read: enough for the 10,000 that BullMQ keeps by default."""
+
+
+def inspect_parents(
+    checked: CheckedQueue, ids: Sequence[bytes], owners: layout.Owners, *, is_sample: bool
+) -> Iterator[Finding]:
+    """Yield one finding for each stuck parent and kind."""
+    first_child: dict[tuple[bytes, Kind], bytes] = {}
+    for dead_end in flows.dead_ends(checked.link, checked.queue, ids, first_page_only=is_sample):
+        first_child[dead_end.parent, dead_end.kind] = min(
+            dead_end.child, first_child.get((dead_end.parent, dead_end.kind), dead_end.child)
+        )
+    key = checked.queue.key
+    timestamps = ask(checked.link, [("HGET", key(job), "timestamp") for job, _kind in first_child])
+    errors = [
+        ("HGET", child or key(job), "failedReason") for (job, _), child in first_child.items()
+    ]
+    # The parent is stuck even if the reason cannot be read.
+    reasons = budget.call_all(checked.link, errors)
+    for ((job, kind), child), timestamp, reason in zip(
+        first_child.items(), timestamps, reasons, strict=True
+    ):
+        if not isinstance(timestamp, bytes):
+            continue  # reported as a job without data
+        evidence = (
+            f"it is waiting for {printable(text(child))}" if child else "it has no dependencies"
+        )
+        if kind is Kind.CHILD_FAILED and isinstance(reason, bytes):
+            evidence += f", which failed: {printable(error_line(text(reason)))}"
+        location = owners.locate(child)
+        base = location[0].base_bytes if location else child.rpartition(b":")[0]
+        failed_child_id = child[len(base) + 1 :] if kind is Kind.CHILD_FAILED else b""
+        yield Finding(kind, job, timestamp, evidence, related=base, child=failed_child_id)
+
+
+def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iterator[Finding]:
+    """Yield findings for stale deduplication keys that no job will ever delete."""
+    link, key = checked.link, checked.queue.key
+    replies = zip(names, ask(link, [("GET", key(b"de:" + name)) for name in names]), strict=True)
+    owners = {name: job for name, job in replies if isinstance(job, bytes)}
+    batches = (
+        [
+            fields_command(key(job)),
+            ("HGET", key(job), "deid"),
+            ("GET", key(b"de:" + name)),  # read after the job, since finishing deletes this key
+            ("PTTL", key(b"de:" + name)),
+        ]
+        for name, job in owners.items()
+    )
+    for (name, job), (reply, deid, current_owner, ttl) in zip(
+        owners.items(), ask_each(link, batches), strict=True
+    ):
+        fields = to_fields(reply)
+        stored_name = deid if isinstance(deid, bytes) else None
+        if (current_owner, ttl) == (job, -1) and invariants.is_deduplication_stale(
+            name, fields, stored_name
+        ):
+            replaces_stale_keys = bullmq_versions.heals_deduplication(checked.snapshot.release)
+            if replaces_stale_keys and ask(link, [("EXISTS", key(job))])[0] == 0:
+                continue  # the next add replaces the key
+            job_status = "has finished" if fields.finishedOn else "is gone"
+            evidence = f"its job {printable(text(job))} {job_status}"
+            if stored_name == name or _was_deduplicated(checked, name, job, fields):
+                yield Finding(Kind.DEDUPLICATION_STALE, name, job, evidence)
+            else:
+                evidence = f"its value is {printable(text(job))}"
+                label = printable(text(b"de:" + name))
+                yield Finding(
+                    kind=Kind.DEDUPLICATION_UNPROVEN,
+                    name=name,
+                    stamp=job,
+                    evidence=evidence,
+                    label=label,
+                )
+
+
+def _was_deduplicated(checked: CheckedQueue, name: bytes, job: bytes, fields: JobFields) -> bool:
+    """Return whether BullMQ provably wrote this deduplication key.
+
+    Either an event names the key, or its value is the id of a known job whose hash is gone.
+    """
+    known_ids = check_evidence.known_ids(checked, [b"de:" + name, job])
+    return b"de:" + name in known_ids or (job in known_ids and not fields.timestamp)
+
+
+def inspect_own_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterator[Finding]:
+    """Yield findings for keys of the wrong type and for jobs stranded in the `paused` list."""
+    link, key = checked.link, checked.queue.key
+    types = ask(link, [("TYPE", key(suffix)) for suffix in suffixes])
+    for suffix, actual in zip(suffixes, map(text, types), strict=True):
+        if actual not in ("none", expected := layout.QUEUE_KEYS[suffix].type):
+            yield Finding(Kind.KEY_TYPE, suffix, evidence=f"it is a {actual}, not a {expected}")
+        elif suffix == b"paused":
+            flags = [("HEXISTS", key("meta"), "paused"), ("EXISTS", key("meta-paused"))]
+            reads = [*flags, ("LLEN", key(suffix)), ("LINDEX", key(suffix), -1), *flags]
+            *before, length, last, by_bullmq, by_bull = ask(link, reads)
+            ends_in_marker = isinstance(last, bytes) and not without_markers(
+                link, checked.queue, [last]
+            )
+            jobs = count(length) - ends_in_marker
+            if jobs and not any((*before, by_bullmq, by_bull)):
+                label = printable(text(last))
+                yield Finding(Kind.JOB_STRANDED, suffix, label.encode(), label=label, cases=jobs)
+
+
+def inspect_schedulers(checked: CheckedQueue, now_ms: int, *, is_sample: bool) -> Iterator[Finding]:
+    """Yield findings for a queue's schedulers and their jobs."""
+    running: list[tuple[Scheduler, ScheduledJob]] = []
+    jobless: list[tuple[Scheduler, ScheduledJob | None]] = []
+    for scheduler, job in _read_schedulers(checked, is_sample=is_sample):
+        if job and not job.is_finished:
+            running.append((scheduler._replace(data=b""), job._replace(options=b"")))
+        else:
+            jobless.append((scheduler, job))
+    matched_ids = {job.id for _scheduler, job in running}
+    (active,) = ask(checked.link, [("LRANGE", checked.queue.key("active"), 0, 999)])
+    is_adding = any(job.startswith(layout.SCHEDULED) for job in strings(active))
+    for scheduler, last in jobless:
+        if not scheduler.has_template and is_adding and scheduler.due_ms > now_ms:
+            continue  # older versions advance the time first and add the job in a second call
+        if job := _job_by_time(checked, scheduler, matched_ids):
+            running.append((scheduler, job))
+        elif kind := model.judge(scheduler, last, now_ms):
+            yield _finding(kind, scheduler, _why_dead(scheduler, last, now_ms))
+    for scheduler, job in running:
+        if (kind := model.judge(scheduler, job, now_ms)) and not checked.snapshot.is_paused:
+            delay = lasting((now_ms - scheduler.due_ms) / 1000)
+            yield _finding(kind, scheduler, f"its next job was due {delay} ago")
+    for scheduler, kind in model.duplicates(running):
+        # In backticks a key with a cron pattern stays on one line, so that it can be copied.
+        name = printable(text(scheduler.id))
+        key = "" if scheduler.has_template else f" with legacy key `{name}`"
+        yield Finding(kind, scheduler.id, label=f"{scheduler}{key}")
+    yield from _stray_jobs(checked, matched_ids, now_ms)
+
+
+def _read_schedulers(
+    checked: CheckedQueue, *, is_sample: bool
+) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
+    visited: set[bytes] = set()
+    runs = schedulers.Runs(checked.link, checked.queue, EVENT_PAGES)
+    for page in scan_members(checked.link, checked.queue.key(b"repeat")):
+        if is_sample and len(visited) >= SAMPLED_SCHEDULERS:
+            checked.is_covered = False
+            return
+        members = [member for member in page if member not in visited]
+        visited.update(members)
+        for start in range(0, len(members), BATCH):
+            batch = members[start : start + BATCH]
+            for scheduler, job in schedulers.read(checked.link, checked.queue, batch, runs):
+                if job and job.is_finished and job.id in _pending_at(checked, scheduler.due_ms):
+                    yield scheduler, job.as_unfinished()  # deeper in a list than `read` looks
+                else:
+                    yield scheduler, job
+
+
+def _pending_at(checked: CheckedQueue, due_ms: int) -> Iterator[bytes]:
+    """Yield the ids of schedulers' unfinished jobs that are due at exactly `due_ms`."""
+    return checked.index.iter_scheduled_jobs(checked.queue, due_ms, due_ms)
+
+
+def _job_by_time(
+    checked: CheckedQueue, scheduler: Scheduler, matched_ids: set[bytes]
+) -> ScheduledJob | None:
+    """Find a legacy repeatable's next job by its due time, where its id cannot be derived."""
+    if scheduler.has_template:
+        return None
+    same_time = _pending_at(checked, scheduler.due_ms)
+    ids = [*islice((job for job in same_time if job not in matched_ids), BATCH)]
+    for job in schedulers.read_jobs(checked.link, checked.queue, ids):
+        if not job.is_finished:
+            matched_ids.add(job.id)
+            return job
+    return None
+
+
+def _why_dead(scheduler: Scheduler, last: ScheduledJob | None, now_ms: int) -> str:
+    span = lasting(abs(now_ms - scheduler.due_ms) / 1000)
+    due = f"due in {span}" if scheduler.due_ms > now_ms else f"that was due {span} ago"
+    if last:
+        return f"the job {due} finished without scheduling the next run"
+    if scheduler.has_run:
+        return f"the job {due} ran and was removed"
+    never = "never ran and " if scheduler.has_run is False else ""
+    return f"the job {due} {never}does not exist"
+
+
+def _finding(kind: Kind, scheduler: Scheduler, evidence: str) -> Finding:
+    return Finding(
+        kind=kind,
+        name=scheduler.id,
+        stamp=b"%d" % scheduler.due_ms,
+        evidence=evidence,
+        label=str(scheduler),
+    )
+
+
+def _stray_jobs(checked: CheckedQueue, matched_ids: set[bytes], now_ms: int) -> Iterator[Finding]:
+    """Yield findings for future scheduled jobs that do not match any scheduler's next run."""
+    link, key = checked.link, checked.queue.key
+    future = (
+        job
+        for job in checked.index.iter_scheduled_jobs(checked.queue, now_ms)
+        if job not in matched_ids
+    )
+    while ids := [*islice(future, BATCH)]:
+        batches = (
+            [
+                ("ZSCORE", key("delayed"), job),
+                ("HMGET", key(job), "timestamp", "processedOn", "rjk"),
+                ("ZCOUNT", key("repeat"), model.time_of(job), model.time_of(job)),
+            ]
+            for job in ids
+        )
+        for job, (score, fields, same_time) in zip(ids, ask_each(link, batches), strict=True):
+            if not (score and isinstance(fields, tuple) and fields[0]) or fields[1]:
+                continue
+            if fields[2]:
+                (due,) = ask(link, [("ZSCORE", key("repeat"), fields[2])])
+                is_stray = count(due) != model.time_of(job)
+            else:
+                is_stray = same_time == 0
+            if is_stray:
+                span = lasting((model.time_of(job) - now_ms) / 1000)
+                yield Finding(Kind.SCHEDULER_STRAY, job, fields[0], f"it is due in {span}")
